@@ -1,4 +1,7 @@
-"""Backup files as `snapshot save` writes them, made without a cluster."""
+"""Writes backup files in the real format of `snapshot save`, and restores them, without a cluster.
+
+The restore is real, except that `renew` stands in for the conversion of the state for a new cluster.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from raftkv.storage.state_store import StateStore
 
 
 def write_backup(path: Path, records: Records, meta: SnapshotMeta) -> Path:
-    """A snapshot of `records`, followed by its SHA-256."""
+    """Write a snapshot of `records`, followed by its SHA-256, and return `path`."""
     with path.open("w+b") as file:
         write_snapshot(file, records, meta)
         file.seek(0)
@@ -33,20 +36,23 @@ def sealed(content: bytes) -> bytes:
 NODE = Identity(cluster_id=0xC2, node_id=5, name="n5")
 CONF = ConfState((5, 6, 7))
 BEGIN = (10_000_000_120, 10_000_000_007)
+"""The index and the term at which the restored cluster begins."""
 
 
 def renew(state: StateStore) -> StateHeader:
+    """Stand in for the conversion of a restored state: add the key `renewed`, and delete the key `00000`."""
     state.write([(b"renewed", b"yes")], [b"00000"])
     return StateHeader(*BEGIN, revision=1, compact_revision=-1, rolling_hash=0)
 
 
 def restore(file: Path, data_dir: Path, identity: Identity = NODE) -> None:
+    """Make a data directory for one node of the cluster `CONF` from a backup file."""
     with open_backup(file) as backup:
         restore_data_dir(data_dir, backup, identity, CONF, renew)
 
 
 def small_backup(path: Path) -> Path:
-    """A backup of a state without keys, at revision 42."""
+    """Write a backup of a state without keys, at revision 42."""
     store = MemoryStore()
     store.write([(STATE_KEY, StateHeader(9, 2, 42, -1, 0).encode())], ())
     return write_backup(path, store.view(), SnapshotMeta(9, 2, ConfState((7,))))

@@ -1,4 +1,4 @@
-"""Writes LevelDB log files, so that a test can describe the effects of a power loss in one line."""
+"""Writes LevelDB's write-ahead log files by hand, so that a test can describe what a power loss has left."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ def write_log(path: Path, batches: Iterable[bytes]) -> None:
         rest, first = payload, True
         while rest or first:
             left = _BLOCK_BYTES - len(content) % _BLOCK_BYTES
+            # A record's header has 7 bytes, and a block with less room than that is padded with zeros.
             if left < 7:
                 content += bytes(left)
                 left = _BLOCK_BYTES
             part, rest = rest[: left - 7], rest[left - 7 :]
+            # The types of a fragment are 1 (full), 2 (first), 3 (middle) and 4 (last).
             kind = (1 if not rest else 2) if first else (4 if not rest else 3)
             content += struct.pack("<IHB", _mask(crc32c(bytes([kind]) + part)), len(part), kind) + part
             first = False
@@ -30,7 +32,7 @@ def write_log(path: Path, batches: Iterable[bytes]) -> None:
 
 
 def batch(sequence: int, puts: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """A write batch like those of `StateStore.write`. Its first operation has the number `sequence`."""
+    """Return a write batch like those of `StateStore.write`. Its first operation has the number `sequence`."""
     operations = [b"\x01" + _string(key) + _string(append_checksum(key, value)) for key, value in puts]
     return struct.pack("<QI", sequence, len(operations)) + b"".join(operations)
 

@@ -10,13 +10,13 @@ from tests.unit.storage.leveldb_writer import batch, write_log
 
 
 def write_numbers(store: StateStore, first: int, count: int, value_bytes: int = 100) -> None:
-    """One write for each number, with the number as a key and as the value of `last`."""
+    """Make one write for each number, with the number as a key and as the value of `last`."""
     for number in range(first, first + count):
         store.write([(b"%08d" % number, bytes(value_bytes)), (b"last", b"%08d" % number)], ())
 
 
 def history(path: Path) -> int:
-    """The number of writes that the state in `path` has. They must be a prefix of the history."""
+    """Open the state in `path`, check that it has the first writes without a gap, and return their number."""
     store = StateStore.open(path, create=False)
     numbers = [int(key) for key, _ in store.iterate(b"0", b"a")]
     last = store.get(b"last")
@@ -27,7 +27,7 @@ def history(path: Path) -> int:
 
 
 def two_logs(path: Path, older: list[bytes], newer: list[bytes]) -> None:
-    """A state that has just switched its memtable: two log files are needed, and nothing is in a table yet."""
+    """Create a state whose writes are all in two write-ahead files, as just after a switch of the memtable."""
     StateStore.open(path, create=True).close()
     number = oldest_needed_log(path)
     assert number is not None
@@ -36,7 +36,7 @@ def two_logs(path: Path, older: list[bytes], newer: list[bytes]) -> None:
 
 
 def numbers(first: int, count: int) -> list[bytes]:
-    """The write batches of `write_numbers`."""
+    """Return encoded write batches like those of `write_numbers`. Each takes two of LevelDB's sequence numbers."""
     return [
         batch(1 + 2 * number, [(b"%08d" % number, b"x" * 40), (b"last", b"%08d" % number)])
         for number in range(first, first + count)

@@ -1,4 +1,4 @@
-"""What raftkv 0.5.0 and earlier did to LevelDB: each view was a LevelDB snapshot."""
+"""Imitates raftkv 0.5.0 and earlier on a real LevelDB: each view held a LevelDB snapshot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def take_snapshot(state: StateStore) -> Callable[[], None]:
 
 
 class StateWithSnapshots(StateStore):
-    """Has a LevelDB snapshot open for as long as each view."""
+    """A real state store that keeps a LevelDB snapshot open for as long as each view."""
 
     def view(self):
         view, release = super().view(), take_snapshot(self)

@@ -1,4 +1,4 @@
-"""Opening, damaging and copying stores, for the tests of this package."""
+"""Opens, damages and copies real stores on LevelDB. A crash is imitated by copying the files of an open store."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ def open_log(data_dir: Path, identity: Identity = IDENTITY, *, create: bool = Fa
 
 
 def new_log(data_dir: Path) -> LogStore:
+    """Create an empty Raft log in `data_dir`/log, for a cluster of the voters 1, 2 and 3."""
     log = open_log(data_dir, create=True)
     log.bootstrap(CONF)
     return log
@@ -45,7 +46,8 @@ def image(source: Path, target: Path) -> Path:
         with contextlib.suppress(shutil.Error, FileNotFoundError):
             before = _files(source)
             shutil.copytree(source, target, ignore=shutil.ignore_patterns("LOCK"))
-            if _files(source) == before:  # otherwise, LevelDB's own thread has changed files meanwhile
+            # If the files differ, LevelDB's own thread has changed them meanwhile, and the copy is repeated.
+            if _files(source) == before:
                 return target
         shutil.rmtree(target, ignore_errors=True)
 
@@ -72,7 +74,7 @@ def cut(file: Path, bytes_off: int) -> None:
 
 
 def place(file: Path, wanted: bytes) -> int:
-    """The offset of some bytes in the file."""
+    """Return the offset of some bytes in the file."""
     offset = file.read_bytes().find(wanted)
     assert offset >= 0, f"{wanted!r} is not in {file}"
     return offset

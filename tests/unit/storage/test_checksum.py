@@ -8,6 +8,7 @@ from raftkv.storage.checksum import crc32c
 
 
 def bit_by_bit(data):
+    """Compute CRC-32C from its definition."""
     crc = 0xFFFFFFFF
     for byte in data:
         crc ^= byte

@@ -1,4 +1,10 @@
-"""LevelDB and its in-memory fakes obey the same contracts."""
+"""LevelDB and its in-memory fakes obey the same contracts, so the simulator can rely on the fakes.
+
+Each check takes a function that makes an empty store. `check_log_store` asserts what a Raft log does on appending,
+replacing a suffix, limited reads, storing the hard state, compacting and installing a snapshot, and that it rejects
+calls that Raft never makes. `check_key_value_store` asserts reads after writes, ordered iteration in both directions,
+and that a view ignores later writes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who has access to a node's files."""
+"""Only the owner has access to a node's files, unless the data directory is open to its group but not to others."""
 
 from __future__ import annotations
 
@@ -25,6 +25,10 @@ def test_a_new_directory_is_private(tmp_path: Path) -> None:
     [(0o755, 0o077, 0o700, 0o600), (0o700, 0o077, 0o700, 0o600), (0o750, 0o027, 0o750, 0o640)],
 )
 def test_files_of_older_versions_become_private(tmp_path: Path, given: int, mask: int, log: int, store: int) -> None:
+    """In a data directory of mode `given`, the node uses the umask `mask` and applies it to its own files.
+
+    `log` and `store` are the expected modes of the node's folder and file of those names.
+    """
     (tmp_path / "log").mkdir()
     (tmp_path / "log").chmod(0o755)
     for name in ("store", "notes"):
@@ -33,8 +37,11 @@ def test_files_of_older_versions_become_private(tmp_path: Path, given: int, mask
     tmp_path.chmod(given)
     make_private(tmp_path)
     assert umask_for(tmp_path) == mask
-    assert (mode(tmp_path / "log"), mode(tmp_path / "store")) == (log, store)
-    assert (mode(tmp_path), mode(tmp_path / "notes")) == (given, 0o644)  # not the node's
+    assert mode(tmp_path / "log") == log
+    assert mode(tmp_path / "store") == store
+    # The data directory itself and a user's file keep their modes.
+    assert mode(tmp_path) == given
+    assert mode(tmp_path / "notes") == 0o644
 
 
 def test_a_file_becomes_private_even_if_it_exists(tmp_path: Path) -> None:

@@ -46,7 +46,8 @@ def state_with_flipped_bit(path: Path, offset: int, *, fools_leveldb: bool) -> S
         content[block_end : block_end + 4] = masked.to_bytes(4, "little")
     table.write_bytes(content)
     state = StateStore.open(path, create=False)
-    state.write([(b"a", b"")], ())  # without a later write, LevelDB would take an invalid type for a newer entry
+    # Without a later write, LevelDB would take an invalid type for a newer entry.
+    state.write([(b"a", b"")], ())
     return state
 
 
@@ -83,10 +84,12 @@ def assert_quotes_nothing(error: Exception) -> None:
 def test_a_failed_read_quotes_no_key(
     tmp_path: Path, read: Callable[[StateStore], object], offset: int, fools_leveldb: bool, fault: str
 ) -> None:
+    """The offset 0 damages the entry's type, which follows the key in a table. The offset 8 damages the value."""
     with closing(state_with_flipped_bit(tmp_path / "state-1", offset, fools_leveldb=fools_leveldb)) as state:
         with pytest.raises(CorruptRecord, match=f"state-1: .*{fault}") as caught:
             read(state)
-        assert SECRET not in state.damage.fault  # the event and the condition `replica_damaged` quote it
+        # The event and the condition `replica_damaged` quote this fault.
+        assert SECRET not in state.damage.fault
     assert_quotes_nothing(caught.value)
     assert DAMAGE_ADVICE in str(caught.value)
 
@@ -108,7 +111,8 @@ def test_a_worker_reports_an_unexpected_error_without_its_message() -> None:
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as worker:
         assert worker.stdin is not None
         assert worker.stdout is not None
-        print("{}", file=worker.stdin, flush=True)  # it would exit if its stdin were closed
+        # The worker's stdin stays open, because the worker would otherwise exit.
+        print("{}", file=worker.stdin, flush=True)
         output = worker.stdout.read()
     assert SECRET not in output
     assert json.loads(output)["fault"] == "KeyError"

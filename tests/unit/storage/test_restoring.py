@@ -1,4 +1,10 @@
-"""A backup becomes a complete, durable data directory, or nothing is left. A damaged backup is always refused."""
+"""A backup becomes a complete, durable data directory, or nothing is left. A damaged backup is always refused.
+
+A backup is a snapshot, padded to a multiple of 512 bytes, followed by its SHA-256 (32 bytes). `sealed` appends a
+correct SHA-256 to any content. `restore` builds the directory for `NODE` (n5, id 5, of cluster 0xC2) under a temporary
+name, and then renames it. In place of the real conversion of the state it calls `renew`, which adds the key `renewed`,
+deletes the key `00000`, and lets the log begin at the index and term `BEGIN`.
+"""
 
 from __future__ import annotations
 
@@ -123,12 +129,14 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
 
 
 def check_whole(data_dir: Path, content: dict[bytes, bytes]) -> None:
-    """It looks like that of a node that has just installed a snapshot."""
+    """Check that the directory looks like that of a node that has just installed `content` as a snapshot."""
     with closing(LogStore.open(data_dir / "log", NODE, create=False)) as log:
         index, term = BEGIN
         assert log.snapshot() == SnapshotMeta(index, term, CONF)
         assert log.initial_state() == (HardState(term, 0, index), CONF)
-        assert (log.first_index(), log.last_index(), log.term(index)) == (index + 1, index, term)
+        assert log.first_index() == index + 1
+        assert log.last_index() == index
+        assert log.term(index) == term
         assert log.repaired is None
         with closing(StateStore.open(data_dir / log.state_name, create=False)) as state:
             expected = {key: value for key, value in content.items() if key != b"00000"} | {b"renewed": b"yes"}
@@ -163,7 +171,8 @@ def test_all_files_are_durable_before_the_rename(
 ) -> None:
     """Each file was synced with its final content, and each directory after the last change of its names."""
     synced: dict[int, tuple[int, int]] = {}
-    fsync, rename = os.fsync, Path.rename
+    fsync = os.fsync
+    rename = Path.rename
 
     def recording(descriptor: int) -> None:
         fsync(descriptor)
@@ -184,6 +193,7 @@ def test_all_files_are_durable_before_the_rename(
     monkeypatch.setattr(Path, "rename", at_rename)
     data_dir = tmp_path / "a" / "b" / "data"
     restore(file, data_dir)
+    # The name of each new directory is synced after the rename.
     for made in (data_dir, *list(data_dir.parents)[:2]):
         assert made.parent.stat().st_ino in synced, f"the name of {made}"
     monkeypatch.undo()
@@ -191,6 +201,7 @@ def test_all_files_are_durable_before_the_rename(
 
 
 def occupied(tmp_path: Path, file: Path, data_dir: Path) -> StoreOccupied:
+    """Check that a restore into `data_dir` is refused and creates no file, and return the error."""
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(StoreOccupied) as caught:
         restore(file, data_dir)
@@ -210,20 +221,22 @@ def test_an_occupied_directory_is_never_changed(tmp_path: Path, file: Path) -> N
 
 
 def test_the_faster_command_keeps_the_directory(tmp_path: Path, file: Path, content: dict[bytes, bytes]) -> None:
+    """A second restore finishes while the first is under way. The first fails at its rename and leaves nothing."""
     data_dir = tmp_path / "data"
 
-    def meanwhile(state: StateStore) -> restoring.ConvertedState:
-        restore(file, data_dir)  # by another command
+    def restore_by_another_command(state: StateStore) -> restoring.ConvertedState:
+        restore(file, data_dir)
         return renew(state)
 
     with pytest.raises(OSError, match="not empty"), open_backup(file) as backup:
-        restore_data_dir(data_dir, backup, NODE, CONF, meanwhile)
+        restore_data_dir(data_dir, backup, NODE, CONF, restore_by_another_command)
     check_whole(data_dir, content)
     assert sorted(tmp_path.iterdir()) == [file, data_dir]
 
 
 @pytest.mark.parametrize("step", ["backup", "renew", "log", "sync", "rename", "names", "interrupt"])
 def test_nothing_is_left_after_an_error(tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    """Whichever step fails, even the parent directories are removed. `names` is the sync that follows the rename."""
     error: BaseException = KeyboardInterrupt() if step == "interrupt" else OSError("no more")
 
     def fail(*_: object, **__: object) -> NoReturn:
@@ -251,7 +264,8 @@ def test_nothing_is_left_after_an_error(tmp_path: Path, file: Path, monkeypatch:
     assert list(tmp_path.iterdir()) == [file]
     monkeypatch.undo()
     if step != "backup":
-        restore(file, data_dir)  # and the directory can be used at once
+        # A second attempt succeeds at once.
+        restore(file, data_dir)
 
 
 def test_the_directory_of_a_killed_command_is_no_obstacle(
@@ -267,7 +281,7 @@ def test_the_directory_of_a_killed_command_is_no_obstacle(
 
 @pytest.mark.slow
 def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path, file: Path) -> None:
-    """A real failed write, through LevelDB and the kernel, at several places."""
+    """A limit on file sizes makes real writes fail at several places. Only the last limit is large enough."""
     script = """
 import resource, sys
 from pathlib import Path
@@ -295,6 +309,11 @@ else:
 
 @pytest.mark.parametrize(("user", "mode", "needed"), [(12345, 0o750, 0o600), (0, 0o2770, 0o060)])
 def test_a_prepared_directory_keeps_its_user(tmp_path: Path, file: Path, user: int, mode: int, needed: int) -> None:
+    """An empty directory has the owner `user` and `mode`. All restored files get its owner and group, and the bits
+    `needed`.
+
+    Only root can give the directory away. For another user, the test checks only the owner's bits.
+    """
     data_dir = tmp_path / "data"
     data_dir.mkdir()
     if os.geteuid() == 0:
@@ -306,4 +325,6 @@ def test_a_prepared_directory_keeps_its_user(tmp_path: Path, file: Path, user: i
     restore(file, data_dir)
     assert data_dir.stat().st_mode == before.st_mode
     for found in map(Path.stat, (data_dir, *data_dir.rglob("*"))):
-        assert (found.st_uid, found.st_gid, found.st_mode & needed) == (before.st_uid, before.st_gid, needed)
+        assert found.st_uid == before.st_uid
+        assert found.st_gid == before.st_gid
+        assert found.st_mode & needed == needed

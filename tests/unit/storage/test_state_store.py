@@ -1,4 +1,13 @@
-"""The state on disk: what `sync` guarantees, and that a power loss leaves a prefix of the history without gaps."""
+"""The state on disk: what `sync` guarantees, and that a power loss leaves a prefix of the history without gaps.
+
+The state is a real LevelDB whose writes are not synced. A *log file* here is one of LevelDB's write-ahead files.
+`write_numbers(store, first, count)` makes numbered writes, each of which also sets the key `last`. `history` opens a
+state, checks that it has the first writes without a gap, and returns their number. `two_logs` builds a state by hand
+from two log files, and `numbers(first, count)` gives the writes for one of them.
+
+`image` copies the files of an open store as a kill would leave them. `cut` removes the last bytes of a file, and `flip`
+flips a bit.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +72,8 @@ def test_sync_covers_every_log_file_that_leveldb_still_needs(tmp_path: Path, mon
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     store.sync()
-    assert synced == [each.stat().st_ino for each in (older, current, path)]  # oldest first, the directory last
+    # The oldest file is synced first, and the directory last.
+    assert synced == [each.stat().st_ino for each in (older, current, path)]
     store.close()
 
 
@@ -88,7 +98,8 @@ def test_sync_while_log_files_come_and_go(tmp_path: Path, monkeypatch: pytest.Mo
     ended.set()
     syncing.join()
     assert not failures
-    assert log_files(tmp_path / "state-1")[-1].name > first  # they did
+    # The test has indeed made LevelDB switch to new log files.
+    assert log_files(tmp_path / "state-1")[-1].name > first
     left = image(tmp_path / "state-1", tmp_path / "left")
     store.close()
     assert history(left) == 20_000
@@ -96,6 +107,9 @@ def test_sync_while_log_files_come_and_go(tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("lost", [1, 40, 500, 2_000, 1 << 20])
 def test_an_unsynced_end_may_be_lost(tmp_path: Path, lost: int) -> None:
+    """Cutting `lost` bytes off the log file loses the last writes. Only the largest cut removes the whole file's
+    content.
+    """
     store = StateStore.open(tmp_path / "state-1", create=True)
     write_numbers(store, 0, 20)
     left = image(tmp_path / "state-1", tmp_path / "left")
@@ -143,8 +157,10 @@ def test_two_log_files_that_follow_each_other(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kept", range(10))
 def test_an_older_log_file_that_lost_its_end_takes_the_newer_along(tmp_path: Path, kept: int) -> None:
-    """Without a sync, the older log may lose writes although the newer one keeps later ones. LevelDB alone would show
-    the gap."""
+    """Without a sync, the older log may lose writes although the newer one keeps later ones.
+
+    LevelDB alone would show the gap. The state drops the newer file's writes instead, and can be written again.
+    """
     path = tmp_path / "state-1"
     two_logs(path, numbers(0, kept), numbers(10, 10))
     assert history(path) == kept
@@ -158,6 +174,7 @@ def test_the_repair_says_what_it_cut(tmp_path: Path) -> None:
     two_logs(tmp_path / "state-1", numbers(0, 3), numbers(10, 10))
     store = StateStore.open(tmp_path / "state-1", create=False)
     assert store.repaired is not None
+    # Each write takes two of LevelDB's sequence numbers, so the missing writes 3 to 9 are its numbers 7 to 20.
     assert "cut at offset 0: writes 7 to 20 are missing before it" in store.repaired
     store.close()
 
@@ -177,7 +194,8 @@ def test_a_log_file_that_leveldb_needs_no_more_does_not_matter(tmp_path: Path) -
     write_numbers(store, 30, 10)
     left = image(path, tmp_path / "left")
     store.close()
-    write_log(left / "000003.log", numbers(500, 3))  # its removal was not durable
+    # An obsolete log file comes back, because its removal was not durable.
+    write_log(left / "000003.log", numbers(500, 3))
     needed = oldest_needed_log(left)
     assert needed is not None
     assert needed > 3
@@ -186,8 +204,10 @@ def test_a_log_file_that_leveldb_needs_no_more_does_not_matter(tmp_path: Path) -
 
 @pytest.mark.slow
 def test_power_losses_at_any_moment_leave_a_beginning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Take images while memtables are switched and tables are built. In each image, unsynced log files lose their ends
-    at random."""
+    """Images are taken while memtables are switched and tables are built. None loses a synced write.
+
+    In each image, the log files lose a random part of their unsynced ends.
+    """
     monkeypatch.setattr(state_store, "STATE_OPTIONS", SMALL)
     path = tmp_path / "state-1"
     store = StateStore.open(path, create=True)
@@ -200,7 +220,8 @@ def test_power_losses_at_any_moment_leave_a_beginning(tmp_path: Path, monkeypatc
             store.sync()
             synced = moment * 50 + 50
             for file in log_files(path):
-                with suppress(FileNotFoundError):  # a table has replaced it meanwhile
+                # A table may have replaced the file meanwhile.
+                with suppress(FileNotFoundError):
                     synced_sizes[file.name] = file.stat().st_size
         left = image(path, tmp_path / f"left-{moment}")
         for file in log_files(left):
@@ -211,6 +232,7 @@ def test_power_losses_at_any_moment_leave_a_beginning(tmp_path: Path, monkeypatc
 
 
 def test_a_value_that_went_bad_is_noticed(tmp_path: Path) -> None:
+    """Each stored value ends with a checksum of key and value. Every read detects a cut, changed or misplaced value."""
     store = StateStore.open(tmp_path / "state-1", create=True)
     store.write([(b"a", b"1"), (b"b", b"2"), (b"c", b"3")], ())
     stored = store._engine.get(b"b")
@@ -250,7 +272,7 @@ def test_a_table_that_went_bad_is_noticed(tmp_path: Path) -> None:
 
 
 def test_a_torn_manifest_costs_nothing(tmp_path: Path) -> None:
-    """LevelDB was about to replace a log by a table when the machine lost power."""
+    """The power fails while LevelDB appends the edit that replaces a log file by a table. The log file still counts."""
     path = tmp_path / "state-1"
     store = StateStore.open(path, create=True)
     write_numbers(store, 0, 10)
@@ -260,7 +282,8 @@ def test_a_torn_manifest_costs_nothing(tmp_path: Path) -> None:
     store.close()
     (manifest,) = before.glob("MANIFEST-*")
     edits = read_log(path / manifest.name).records
-    torn = edits[len(read_log(manifest).records)]  # the first edit of the compaction
+    # The torn record is the first edit that the compaction has added.
+    torn = edits[len(read_log(manifest).records)]
     whole = (path / manifest.name).read_bytes()
     assert torn.end - torn.start > 20
     for kept in range(torn.start, torn.end):
@@ -273,7 +296,11 @@ def test_a_torn_manifest_costs_nothing(tmp_path: Path) -> None:
 
 
 def test_a_damaged_manifest_costs_no_log_file(tmp_path: Path) -> None:
-    """The manifest's last record names the oldest log that is needed. Without it, that log seems to lack another."""
+    """A start that refuses a damaged manifest leaves the log files unchanged.
+
+    The manifest names the oldest log file that is needed. Without that record, the present file would seem to follow a
+    gap, and the repair would cut it.
+    """
     path = tmp_path / "state-1"
     store = StateStore.open(path, create=True)
     write_numbers(store, 0, 10)
@@ -359,6 +386,9 @@ def test_compaction_gives_back_what_was_deleted_before_it_was_in_any_table(
 
 
 def test_closing_waits_for_one_part_of_a_compaction(tmp_path: Path) -> None:
+    """A state is closed while another thread compacts it in parts. That thread ends without an error, and no key is
+    lost.
+    """
     path = tmp_path / "state-1"
     store = StateStore.open(path, create=True)
     keys = [b"%06d" % number for number in range(20_000)]
@@ -390,6 +420,7 @@ def test_leftovers_of_other_states_are_removed(tmp_path: Path) -> None:
 
 
 def test_the_hand_made_log_files_are_leveldbs(tmp_path: Path) -> None:
+    """The files that these tests write by hand are well-formed, also where a record spans blocks of 32 KiB."""
     write_log(tmp_path / "000005.log", [batch(1, [(b"k", bytes(size))]) for size in (0, 100, 32_740, 70_000)])
     content = read_log(tmp_path / "000005.log")
     assert content.fault is None
@@ -399,17 +430,21 @@ def test_the_hand_made_log_files_are_leveldbs(tmp_path: Path) -> None:
 def test_a_replaced_state_is_removed_once_no_view_is_open(tmp_path: Path) -> None:
     store = StateStore.open(tmp_path / "state-1", create=True)
     write_numbers(store, 0, 10)
-    first, second = store.view(), store.view()
+    first = store.view()
+    second = store.view()
+    # `retire` returns the thread that waits for the views and then deletes the state.
     removing = store.retire()
     first.close()
-    first.close()  # counts once
+    # Closing a view twice counts once.
+    first.close()
     removing.join(0.1)
     assert removing.is_alive()
     assert second.get(b"last") == b"%08d" % 9
     second.close()
     removing.join(30)
     assert not (tmp_path / "state-1").exists()
-    store.sync()  # another thread was about to sync: there is nothing left to make durable
+    # A late sync or compaction from another thread does nothing.
+    store.sync()
     store.compact()
     assert not (tmp_path / "state-1").exists()
 
@@ -418,12 +453,14 @@ def test_a_replaced_state_is_removed_once_no_view_is_open(tmp_path: Path) -> Non
 def test_nothing_is_cut_if_no_write_follows_a_log_file_that_is_gone(
     tmp_path: Path, is_followed_by_an_empty_one: bool
 ) -> None:
+    """The only file with writes is lost. The state opens empty and reports no repair, because it discards nothing."""
     path = tmp_path / "state-1"
     two_logs(path, numbers(0, 10), [])
     for file in log_files(path)[: 1 if is_followed_by_an_empty_one else 2]:
         file.unlink()
     store = StateStore.open(path, create=False)
-    assert (store.repaired, store.get(b"last")) == (None, None)
+    assert store.repaired is None
+    assert store.get(b"last") is None
     store.close()
 
 
@@ -437,7 +474,8 @@ def test_a_state_whose_directory_cannot_be_synced_is_refused_and_left_closed(
         patch.setattr(os, "fsync", fail)
         with pytest.raises(StoreUnusable, match="Input/output error") as refusal:
             StateStore.open(tmp_path / "state-1", create=True)
-    assert history(tmp_path / "state-1") == 0, refusal  # the traceback keeps an unclosed database alive, and locked
+    # The traceback in `refusal` would keep an unclosed database alive and locked, so this opening would fail.
+    assert history(tmp_path / "state-1") == 0, refusal
 
 
 def test_a_gap_takes_all_later_log_files_along(tmp_path: Path) -> None:
@@ -470,7 +508,9 @@ def test_a_failed_compaction_is_a_failed_write_and_stops_all_further_ones(tmp_pa
 
 
 def test_a_database_is_never_freed_after_a_failed_write(tmp_path: Path) -> None:
-    """That would close it, and write what is left in its buffers."""
+    """The engine keeps its handle alive for ever. Freeing it would close LevelDB, and write what is left in its
+    buffers.
+    """
 
     class Handle: ...
 

@@ -1,4 +1,10 @@
-"""A data directory can tell whether it is the original or a copy."""
+"""A data directory (a *store*) can tell whether it is the original or a copy.
+
+Its identity file holds a random id, and the birth times of itself and of the log's watermark, for which the file `mark`
+stands here. Copying changes those times. A copy gets a new id, and lists its earlier ids, newest first, in `origins`. A
+second file, the *spare*, repeats the identity. If the identity file is damaged, the store counts as a copy of the store
+that the spare names.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +32,7 @@ def directory(tmp_path: Path) -> Path:
 
 
 def claimed(directory: Path, *, new: bool = False) -> store_identity.ClaimedIdentity:
+    """Read the directory's identity as a starting node does. `new` says that the log has just been created."""
     return claim(directory, directory / "mark", new=new, batch=0)
 
 
@@ -46,7 +53,8 @@ def test_a_directory_that_is_renamed_is_the_same_store(directory: Path) -> None:
 def test_a_copy_is_another_store_and_remembers_which_it_was(directory: Path) -> None:
     first = claimed(directory, new=True)
     copy = directory.with_name("copy")
-    shutil.copytree(directory, copy)  # with all times that a program can set
+    # `copytree` copies all the times that a program can set.
+    shutil.copytree(directory, copy)
     second = claimed(copy)
     assert second.copied
     assert second.store.id != first.store.id
@@ -88,7 +96,8 @@ def test_an_unreadable_identity_is_rebuilt_from_its_spare(directory: Path, conte
 
 def test_no_flipped_bit_changes_the_identity_in_silence(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = claimed(directory, new=True).store
-    monkeypatch.setattr(store_identity, "assign_new_id", lambda _, __, store: store)  # so the files stay
+    # Without a new id, the files are not rewritten, so each round starts from the same ones.
+    monkeypatch.setattr(store_identity, "assign_new_id", lambda _, __, store: store)
     path = directory / store_identity.FILE_NAME
     content = path.read_bytes()
     for offset, bit in itertools.product(range(len(content)), range(8)):
@@ -103,7 +112,9 @@ def test_a_damaged_spare_is_rebuilt(directory: Path) -> None:
     first = claimed(directory, new=True)
     (directory / store_identity.SPARE_NAME).write_bytes(b"{")
     second = claimed(directory)
-    assert (second.store, second.copied, bool(second.repaired)) == (first.store, False, True)
+    assert second.store == first.store
+    assert second.copied is False
+    assert bool(second.repaired) is True
     assert claimed(directory) == first
 
 
@@ -114,12 +125,16 @@ def test_the_file_of_an_older_version_gets_a_checksum_and_a_spare(directory: Pat
     path.write_text(json.dumps({"store": "b", "origins": ["a"], "born": born}))
     assert claimed(directory) == store_identity.ClaimedIdentity(Store(0xB, (0xA,)), copied=False)
     written = json.loads(path.read_text())
-    assert (written["store"], written["origins"], written["born"]) == ("b", ["a"], [birth_time_ns(path), born[1]])
+    assert written["store"] == "b"
+    assert written["origins"] == ["a"]
+    assert written["born"] == [birth_time_ns(path), born[1]]
+    # The checksum now reveals a changed id, and the spare supplies the right one.
     path.write_text(path.read_text().replace('"b"', '"c"'))
     assert claimed(directory).store.origins == (0xB, 0xA)
 
 
 def test_on_macos_a_copy_with_the_same_birth_times_is_noticed(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copy tools preserve birth times on macOS, so the inode numbers are compared too."""
     monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(store_identity, "birth_time_ns", lambda _: 1)
     first = claimed(directory, new=True)
@@ -150,4 +165,5 @@ def test_without_times_of_birth_a_copy_passes(directory: Path, monkeypatch: pyte
 
 def test_on_macos_a_missing_watermark_is_unknown_rather_than_an_error(tmp_path, monkeypatch):
     monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="darwin"))
+    # The traits are two birth times and two inode numbers. Every second one is the watermark's, and 0 means unknown.
     assert store_identity._traits(tmp_path, tmp_path / "missing")[1::2] == [0, 0]

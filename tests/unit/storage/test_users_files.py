@@ -1,4 +1,14 @@
-"""A node removes its own leftovers, and leaves the user's files in its data directory as they are."""
+"""A node removes its own leftovers, and leaves the user's files in its data directory as they are.
+
+`Planted(root, *names)` creates a user's files. Its `assert_intact` checks their content and modes, `others` lists all
+other paths, and `assert_alone` also checks that there are none. `IN_DATA_DIR` holds many names that resemble a node's.
+`leave` creates empty files that stand for an interrupted node's leftovers, and `image` copies a directory as a kill
+would leave it.
+
+After `set_aside.mark`, the node moves its data to `evidence-<term>-<index>`, together with the marker `differs`. It
+keeps `EVIDENCE_MAX` (2) such folders, and reads the newest through hard links in `comparing`. The *ballast* is a file
+that reserves disk space.
+"""
 
 import errno
 import os
@@ -22,13 +32,16 @@ from tests.support.planted import IN_DATA_DIR, INDEX_AND_TERM, Planted, leave
 from tests.support.survivors import started
 from tests.unit.storage.stores import before_each, image
 
+# These are the names of temporary files, which a start removes.
 SCRATCH = (
     *("state-0.tmp/000009.log.whole", "state-0.tmp/log/CURRENT", "state-0.tmp/state-1/LOCK", "state-00.tmp/CURRENT"),
     *("state-000.tmp/table", "state-000.tmp/MANIFEST-0", "state-000.tmp/state/1000000.ldb", "state-0000.tmp/LOG.old"),
     *("state-000.tmp/copies/0/log/LOG", "state-000.tmp/copies/0/log.watermark", "state-5.tmp/000001.dbtmp"),
     *("comparing/MANIFEST-000004", f"snapshots/{INDEX_AND_TERM}.snap", f"snapshots/{INDEX_AND_TERM}.tmp"),
 )
+# These are the files of an unfinished snapshot transfer, which a start removes only if the disk is full.
 RECEIVED = tuple(f"incoming/{INDEX_AND_TERM}-{1:016x}.{suffix}" for suffix in ("part", "offset", "list"))
+# A node would overwrite or remove a user's file with one of these names.
 NEEDED = (
     *("log", "log/LOG", "log/2024.log", "log/CURRENT", "state-1", "state-1/LOCK", "state-2024/20240101.log", "store"),
     *("store.spare", "store.tmp", "log.watermark", "log.reached-2024", "ballast", "damaged", "differs", "rejoining"),
@@ -50,6 +63,7 @@ def start(directory):
 
 
 def images_of_each_step(directory, target, action):
+    """Run `action` on the directory, and return a copy from before each removal or rename that it makes."""
     images = []
     with pytest.MonkeyPatch.context() as patch:
         steps = "unlink rmdir rename replace"
@@ -69,6 +83,7 @@ def test_the_first_use_is_refused_if_a_file_has_a_name_that_the_node_needs(tmp_p
 
 @pytest.mark.parametrize("gone", ["log", "log state-1", "log* state-1", "log* state-1 store*"])
 def test_what_an_operator_has_left_of_a_node_is_not_in_the_way(tmp_path, gone):
+    """After the paths `gone` are deleted, the rest is still recognized as a node's, so the check raises nothing."""
     start(tmp_path)
     ballast.resize(tmp_path, ballast.wanted_bytes(0, 1 << 40))
     (tmp_path / "last-backup").write_text("1798761600\n")
@@ -91,6 +106,7 @@ def test_a_start_removes_leftovers_among_the_users_files(tmp_path):
     leftovers = leave(tmp_path, *SCRATCH, "state-2024/CURRENT", "state-4/000007.ldb", "uncut-state/CURRENT", "damaged2")
     start(tmp_path)
     planted.assert_intact()
+    # The name damaged2 only resembles the name of a node's file.
     assert [path.name for path in leftovers if path.exists()] == ["damaged2"]
     assert not any((tmp_path / name).exists() for name in ("state-4", "state-5.tmp", "state-000.tmp/copies"))
 
@@ -107,7 +123,9 @@ def test_a_full_disk_costs_only_our_files(tmp_path, monkeypatch):
 
 
 def test_no_link_with_one_of_our_names_is_followed(tmp_path):
-    outside, data = Planted(tmp_path / "outside", "file", "db/CURRENT", "db/000003.log"), tmp_path / "data"
+    """Links with a node's names point outside. No write or removal by the node changes what they point to."""
+    outside = Planted(tmp_path / "outside", "file", "db/CURRENT", "db/000003.log")
+    data = tmp_path / "data"
     start(data)
     planted = Planted(data)
     for name in ("state-7", "state-8.tmp", "state-0.tmp", "state-000.tmp", "comparing", "uncut-state", "evidence-1-1"):
@@ -132,12 +150,14 @@ def test_no_link_with_one_of_our_names_is_followed(tmp_path):
 
 def test_a_node_starts_after_any_step_of_its_removal_among_the_users_files(tmp_path):
     planted = Planted(tmp_path / "data", "log/app.log", "state-1/README", "snapshots/mine.snap", "state-0.tmp/mine")
-    for _ in range(2):  # the second start writes tables
+    # The second start makes LevelDB write tables.
+    for _ in range(2):
         start(planted.root)
     images = images_of_each_step(planted.root, tmp_path, data_dir.remove_node)
     planted.assert_alone()
     for each in images:
         assert start(each) == 0
+        # The four files of the user are still there.
         assert len(list(foreign_paths(each, DATA_DIRECTORY))) == 4
 
 
@@ -145,7 +165,8 @@ def test_data_is_set_aside_whole_after_any_step_and_without_the_users_files(tmp_
     planted = Planted(tmp_path / "data", "log/app.log", "state-1/README", "snapshots/mine.snap")
     start(planted.root)
     files = {str(file.relative_to(planted.root)) for file in own_files(planted.root, DATA_DIRECTORY)}
-    files -= {"log/LOCK", "state-1/LOCK"}  # an image has none
+    # An image has no lock files.
+    files -= {"log/LOCK", "state-1/LOCK"}
     set_aside.mark(planted.root, {"term": 1, "index": 2})
     for each in images_of_each_step(planted.root, tmp_path, set_aside.set_aside):
         start(each)
@@ -165,6 +186,7 @@ def test_old_evidence_goes_without_the_users_files(tmp_path):
         set_aside.set_aside(tmp_path)
         set_aside.close_evidence(set_aside.open_evidence(tmp_path))
     planted.assert_intact()
+    # The oldest of the three has lost the node's files, and only the user's files are left of it.
     assert sorted(path.parent.name for path in tmp_path.glob("evidence-1-*/differs")) == [
         "evidence-1-1",
         "evidence-1-2",
@@ -174,7 +196,13 @@ def test_old_evidence_goes_without_the_users_files(tmp_path):
 
 
 def test_a_log_on_another_disk_is_set_aside_and_begun_there_again(tmp_path, monkeypatch):
-    disk, planted, rename = Planted(tmp_path / "disk", "notes.txt"), Planted(tmp_path / "data"), Path.rename
+    """`log` is a link to another disk, from which no file can be renamed. The log's files are copied instead.
+
+    The link stays, so the next start creates its log on that disk again.
+    """
+    disk = Planted(tmp_path / "disk", "notes.txt")
+    planted = Planted(tmp_path / "data")
+    rename = Path.rename
     planted.link("log", disk.root)
     start(planted.root)
     log = {file.name: file.read_bytes() for file in own_files(disk.root, DATABASE)}
@@ -197,6 +225,7 @@ def test_a_log_on_another_disk_is_set_aside_and_begun_there_again(tmp_path, monk
 
 
 def test_the_uncut_state_is_saved_and_dropped_among_the_users_files(tmp_path):
+    """The *uncut state* is a copy of the state from before a repair. Dropping it leaves only the state's own files."""
     planted = Planted(tmp_path, *IN_DATA_DIR)
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as state:
         state.write([(b"k", b"v")], ())
@@ -211,10 +240,12 @@ def test_the_uncut_state_is_saved_and_dropped_among_the_users_files(tmp_path):
 def test_a_nodes_files_that_cannot_be_read_are_not_called_the_users(tmp_path, monkeypatch):
     start(tmp_path)
 
-    def refuse(path, *_, **__):  # modes do not stop root, who may run this test
+    # The refusal is simulated, because modes do not stop root, who may run this test.
+    def refuse(path, *_, **__):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
 
-    shutil.rmtree(tmp_path / "log")  # stands for a folder that is closed to this user
+    # A missing log stands for a folder that is closed to this user.
+    shutil.rmtree(tmp_path / "log")
     monkeypatch.setattr(Path, "open", refuse)
     with pytest.raises(StoreUnusable, match="Permission denied; give the node's user"):
         data_dir.check_first_use(tmp_path)
@@ -229,6 +260,7 @@ def test_a_second_name_of_the_current_state_is_no_leftover(tmp_path):
 
 
 def test_links_to_the_data_are_set_aside_if_the_data_cannot_be(tmp_path, monkeypatch):
+    """The log and the state are links, and there is no room to copy their files. The links move, and still work."""
     data = tmp_path / "data"
     start(data)
     for name, folder in {"log": "log", "state-2": "state-1"}.items():
@@ -251,6 +283,7 @@ def test_a_linked_folder_keeps_its_permissions(tmp_path):
 
 
 def test_evidence_on_another_disk_is_not_copied_for_a_comparison(tmp_path, monkeypatch):
+    """If the tables cannot be linked into `comparing`, the evidence is not opened, and that folder is removed."""
     with closing(StateStore.open(tmp_path / "evidence-1-2/state-1", create=True)) as state:
         state.write([(b"k", b"v")], ())
         state.compact_prefixes([b"k"])  # writes a table

@@ -1,9 +1,10 @@
-"""Real failed writes, through LevelDB and the kernel: the node stops at the first one, and no acknowledged write is
-lost.
+"""Writes really fail, through LevelDB and the kernel. The node stops at the first, and loses nothing acknowledged.
 
 A limit on file sizes makes writes fail (half-written, then an error) for any user and on any file system. It can be
 lifted again, like a disk that was full for a moment. These tests run in a separate process. They also show that LevelDB
 alone would go on and lose acknowledged writes; otherwise, they would prove nothing.
+
+`new_log` and `open_log` create and reopen a real Raft log, and `everything` returns all its entries.
 """
 
 from __future__ import annotations
@@ -42,6 +43,10 @@ def append(log):
 
 
 def run(script: str, *arguments: object, environment: dict[str, str] | None = None) -> str:
+    """Run a script after `PRELUDE` in a new process, and return its output.
+
+    The script must end with `os._exit(70)`, which closes no database, as when a node stops after a failed write.
+    """
     command = [sys.executable, "-u", "-c", PRELUDE + script, *map(str, arguments)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=90, env=environment, cwd=ROOT, check=False)
     assert result.returncode == 70, result.stdout + result.stderr
@@ -49,7 +54,7 @@ def run(script: str, *arguments: object, environment: dict[str, str] | None = No
 
 
 def test_leveldb_alone_loses_acknowledged_writes(tmp_path: Path) -> None:
-    """Why no write may follow a failed one."""
+    """Of 200 writes, one fails and 199 are acknowledged, but fewer survive. So no write may follow a failed one."""
     script = """
 db = leveldb.DB(str(data_dir / "db"), create_if_missing=True, write_buffer_size=64 << 20)
 def put(i):
@@ -114,6 +119,10 @@ os._exit(70)
 @pytest.mark.slow
 @pytest.mark.parametrize("space", [0, 5, 40, 300, 830, 2000])
 def test_a_disk_that_is_full_for_a_moment_costs_nothing_acknowledged(tmp_path: Path, space: int) -> None:
+    """After 100 entries, the disk has only `space` bytes left. The script tries 50 appends and two other writes.
+
+    From the first failure on, all are refused although there is space again. The log keeps what was acknowledged.
+    """
     lines = run(LOG_SCRIPT, tmp_path, space).splitlines()
     acknowledged = [int(line.split()[1]) for line in lines if line.startswith("acknowledged")]
     last = acknowledged[-1] if acknowledged else 100
@@ -168,6 +177,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.system
 def test_a_full_disk(small_disk: Path) -> None:
+    """A real file system fills up and is then enlarged. All later appends are refused, and the earlier ones survive."""
     script = """
 log = new_log(data_dir)
 try:
@@ -218,7 +228,10 @@ int fsync(int fd) {
 @pytest.mark.system
 @pytest.mark.parametrize("store", ["log", "state"])
 def test_a_disk_that_fails_to_sync(tmp_path: Path, store: str) -> None:
-    source, shim, flag = tmp_path / "shim.c", tmp_path / "shim.so", tmp_path / "flag"
+    """A preloaded library makes syncs fail while a flag file exists. One failure makes all three attempts fail."""
+    source = tmp_path / "shim.c"
+    shim = tmp_path / "shim.so"
+    flag = tmp_path / "flag"
     source.write_text(SHIM)
     compiler = shutil.which("cc") or "gcc"
     subprocess.run([compiler, "-shared", "-fPIC", "-o", str(shim), str(source), "-ldl"], check=True)

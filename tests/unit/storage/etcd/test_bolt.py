@@ -1,4 +1,8 @@
-"""etcd's file format, and the commands that read and write it, without an etcd."""
+"""Tests etcd's file format, and the commands that read and write it, without an etcd.
+
+An etcd snapshot is a bbolt database of 4 KiB pages, followed by its SHA-256 (32 bytes). The first two pages are meta
+pages, each with a magic number at offset 16.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,9 @@ from tests.unit.storage.backups import write_backup
 
 
 def database(**buckets):
-    writer, output = BoltWriter(io.BytesIO()), io.BytesIO()
+    """Return an etcd snapshot with these buckets, and with an empty bucket `meta` unless one is given."""
+    writer = BoltWriter(io.BytesIO())
+    output = io.BytesIO()
     for name, entries in {"meta": (), **buckets}.items():
         writer.add_bucket(name.encode(), entries)
     writer.finish(output.write)
@@ -29,6 +35,7 @@ def database(**buckets):
 
 
 def history(count):
+    """Yield the entries of etcd's bucket `key` for `count` puts, from revision 2 on."""
     for revision in range(2, 2 + count):
         kv = KeyValue(
             key=b"k%d" % revision, create_revision=revision, mod_revision=revision, version=1, value=b"v" * 99
@@ -55,6 +62,7 @@ def test_what_is_written_is_read(tmp_path, count, size):
         assert list(reader.entries(b"key")) == entries
         assert list(reader.entries(b"unknown")) == []
     assert shown == sorted(shown)
+    # For a large file, the reported progress ends near 100%.
     assert count < 500 or 0.99 < shown[-1] <= 1
 
 
@@ -62,6 +70,7 @@ def flipped(content, offset):
     return content[:offset] + bytes([content[offset] ^ 1]) + content[offset + 1 :]
 
 
+# Each key is a pattern for the expected error, and each value is the content of the file.
 REFUSED = {
     "is damaged: the checksum at its end": flipped(GOOD, 9000),
     "is damaged: both meta pages": flipped(flipped(GOOD, 40), 4096 + 40),
@@ -98,14 +107,17 @@ def test_the_file_of_a_running_etcd_is_refused(tmp_path):
 
 def test_only_a_bump_changes_the_revision(tmp_path):
     (tmp_path / "db").write_bytes(GOOD)
+    # The 100 puts have made the revisions 2 to 101.
     assert restore(tmp_path / "db", config(tmp_path / "a")).revision == 101
     assert restore(tmp_path / "db", config(tmp_path / "b", bump_revision=10**9)).revision == 10**9 + 101
 
 
 def test_an_export_appears_whole_or_not_at_all(tmp_path):
+    """A raftkv backup is exported to a private file. Refused and failed exports change that file no more."""
     state = MemoryStore()
     state.write([(STATE_KEY, StateHeader(9, 2, 42, 42, 0).encode()), (b"m/quota/team/", b"")], ())
-    backup, file = write_backup(tmp_path / "backup", state, SnapshotMeta(9, 2, ConfState((7,)))), tmp_path / "etcd.db"
+    backup = write_backup(tmp_path / "backup", state, SnapshotMeta(9, 2, ConfState((7,))))
+    file = tmp_path / "etcd.db"
 
     def export(*arguments):
         return CliRunner().invoke(snapshot, ["export", *map(str, arguments)])
@@ -113,10 +125,13 @@ def test_an_export_appears_whole_or_not_at_all(tmp_path):
     done = export("--format", "etcd", backup, file)
     assert done.stdout.startswith(f"Exported revision 42 to {file}: 0 keys, 0 leases, 0 users, 0 roles; 0 B of")
     assert done.stderr == "Note: etcd has no prefix quotas, so these are dropped: 'team/'.\n"
-    assert (inspect(file).revision, file.stat().st_mode & 0o777) == (42, 0o600)
+    assert inspect(file).revision == 42
+    assert file.stat().st_mode & 0o777 == 0o600
+    # An export refuses an existing target, its own source as the target, and a source in etcd's format.
     assert "--overwrite" in export(backup, file).stderr
     assert "the backup itself" in export(backup, backup, "--overwrite").stderr
     assert "of etcd already" in str(export(file, tmp_path / "twice").exception)
+    # A damaged backup fails the export, and leaves the earlier file and no temporary one.
     backup.write_bytes(flipped(backup.read_bytes(), backup.stat().st_size - 1))
     assert "checksum" in str(export(backup, file, "--overwrite").exception)
     assert inspect(file).revision == 42

@@ -1,4 +1,7 @@
-"""The binding to the system's LevelDB. With RAFTKV_LEVELDB=system, all other tests use it too."""
+"""Tests `c_api`, the binding to the system's LevelDB, which imitates plyvel. `usual` is the binding in use.
+
+With RAFTKV_LEVELDB=system, all other tests use `c_api` too.
+"""
 
 import gc
 import importlib
@@ -32,6 +35,7 @@ def database(c_api, tmp_path):
 
 
 def write(database, changes):
+    """Write the changes in one batch. A value of None deletes its key."""
     batch = database.write_batch(sync=True)
     for key, value in changes.items():
         batch.delete(key) if value is None else batch.put(key, value)
@@ -44,13 +48,17 @@ def records(source, start=b"", stop=None, *, reverse=False):
 
 @pytest.mark.parametrize("compression", [None, "snappy"])
 def test_both_bindings_continue_each_others_database(c_api, tmp_path, compression):
+    """The bindings take turns in opening and changing one database. Each read agrees with a dict."""
     if usual is c_api:
         pytest.skip("plyvel is not in use")
-    rng, model, path = random.Random(1), {}, str(tmp_path / "é")
+    rng = random.Random(1)
+    model = {}
+    path = str(tmp_path / "é")
     keys = [b"", *(bytes(rng.choices(b"\0a\xff", k=rng.randrange(1, 7))) for _ in range(200))]
     for turn, binding in enumerate([usual, c_api] * 4):
         database = binding.DB(path, create_if_missing=True, compression=compression, bloom_filter_bits=10)
-        before, earlier = sorted(model.items()), engine.verified_records(database, b"", None, fill_cache=False)
+        before = sorted(model.items())
+        earlier = engine.verified_records(database, b"", None, fill_cache=False)
         changes = {key: rng.choice([None, b"", b"\0" * 900, rng.randbytes(99)]) for key in rng.sample(keys, 99)}
         write(database, changes)
         if turn % 3:
@@ -59,6 +67,7 @@ def test_both_bindings_continue_each_others_database(c_api, tmp_path, compressio
             rows = database.get_property(b"leveldb.stats").splitlines()[3:]
             assert sum(int(row.split()[1]) for row in rows) > 0, "the levels' tables are counted"
         assert database.get_property(b"unknown") is None
+        # The iterator from before the write still shows the old content.
         assert list(earlier) == before
         model = {key: value for key, value in (model | changes).items() if value is not None}
         assert [database.get(key, verify_checksums=True) for key in keys] == [model.get(key) for key in keys]
@@ -96,7 +105,8 @@ def test_an_iterator_stays_within_its_records(c_api, database):
 
 @pytest.mark.parametrize("closed", ["database", "parts"])
 def test_nothing_can_be_used_after_it_is_closed(database, closed):
-    cursor, batch = database.raw_iterator(), database.write_batch()
+    cursor = database.raw_iterator()
+    batch = database.write_batch()
     cursor.seek(b"a")
     uses = [cursor.next, cursor.value, cursor.seek_to_last]
     if closed == "database":
@@ -107,12 +117,13 @@ def test_nothing_can_be_used_after_it_is_closed(database, closed):
     for use in uses:
         with pytest.raises(RuntimeError, match="closed"):
             use()
+    # Closing twice does no harm.
     for each in (cursor, database) * 2:
         each.close()
 
 
 def test_what_is_dropped_is_released(database, tmp_path):
-    """An iterator keeps tables."""
+    """An iterator keeps its tables on disk. One that nobody refers to is released, so the emptied table is deleted."""
     database.compact_range(start=b"", stop=b"z")
     database.raw_iterator()
     write(database, {b"a": None, b"b": None})
@@ -122,6 +133,7 @@ def test_what_is_dropped_is_released(database, tmp_path):
 
 @pytest.mark.parametrize("in_cycle", [False, True])
 def test_a_database_is_closed_with_its_last_user(c_api, tmp_path, in_cycle):
+    """An iterator keeps its database open. Once it is collected too, the lock is free and the database opens again."""
     users = [c_api.DB(str(tmp_path), create_if_missing=True)]
     write(users[0], {b"a": b"1"})
     users += [users[0].raw_iterator()]
@@ -137,7 +149,10 @@ def test_a_database_is_closed_with_its_last_user(c_api, tmp_path, in_cycle):
 
 
 def test_closing_waits_for_the_calls_of_other_threads(c_api, database, monkeypatch):
-    has_begun, may_go_on, get, found = threading.Event(), threading.Event(), c_api._get, []
+    has_begun = threading.Event()
+    may_go_on = threading.Event()
+    get = c_api._get
+    found = []
 
     def slow_get(*arguments):
         has_begun.set()
@@ -156,7 +171,8 @@ def test_closing_waits_for_the_calls_of_other_threads(c_api, database, monkeypat
     may_go_on.set()
     reader.join()
     closer.join()
-    assert (was_waiting, found) == (True, [b"1"])
+    assert was_waiting is True
+    assert found == [b"1"]
 
 
 FORK_AND_EXIT = """
@@ -173,9 +189,15 @@ print(os.wait()[1])
 
 
 def test_a_forked_child_and_the_exit_leave_the_database_alone(tmp_path):
+    """A forked child drops its objects, and exits with the number of descriptors that this has closed, which is 0.
+
+    The parent then exits cleanly with the database still open.
+    """
     command = [sys.executable, "-c", FORK_AND_EXIT, tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "0\n", "")
+    assert done.returncode == 0
+    assert done.stdout == "0\n"
+    assert done.stderr == ""
 
 
 @pytest.mark.slow

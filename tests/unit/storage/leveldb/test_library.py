@@ -1,4 +1,4 @@
-"""The search for the system's LevelDB, on imitated systems."""
+"""The search for the system's LevelDB, on imitated systems. No real library is loaded."""
 
 from types import SimpleNamespace
 
@@ -9,7 +9,10 @@ from raftkv.storage.leveldb import library
 
 @pytest.fixture
 def installed(monkeypatch, tmp_path):
-    """The minor version of each library that the loader finds."""
+    """Imitate a Linux system without LevelDB, whose Python lives in `tmp_path`.
+
+    Return a dict in which a test installs libraries, as the name that the loader finds and the minor version.
+    """
     versions = {}
 
     def load(name):
@@ -25,6 +28,7 @@ def installed(monkeypatch, tmp_path):
 
 
 def refusal():
+    """Return the error message of a failed search, and check that it is a single line."""
     with pytest.raises(library.LevelDbMissing) as caught:
         library.load()
     assert "\n" not in str(caught.value)

@@ -1,4 +1,8 @@
-"""A table file that has disappeared gives an error, and never reads as a key that does not exist."""
+"""A table file that has disappeared gives an error, and never reads as a key that does not exist.
+
+LevelDB reports both cases as "not found". The state therefore confirms a miss with an iterator, which does report the
+missing file, but only if the lookup itself has set `errno` to ENOENT.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ READS = {
 
 @pytest.fixture
 def path(tmp_path):
-    """A state of three tables, none of which LevelDB opens before a read needs it."""
+    """Return a closed state of three tables with two keys each. LevelDB opens a table only when a read needs it."""
     options = replace(STATE_OPTIONS, table_bytes=1 << 20)
     with closing(StateStore.open(tmp_path / "state-1", create=True, options=options)) as state:
         state.write(PAIRS, ())
@@ -43,6 +47,7 @@ def state(path):
 
 
 def remove_table(path):
+    """Delete the middle table, which holds `KEY`, and return its name."""
     _, table, _ = sorted(path.glob("*.ldb"))
     table.unlink()
     return table.name
@@ -50,6 +55,7 @@ def remove_table(path):
 
 @pytest.mark.parametrize("read", [name for name in READS if name != "count"])
 def test_the_state(state, read):
+    """Each kind of read fails, also when it is repeated. The keys of the other tables can still be read."""
     name = remove_table(state.path)
     for _ in range(2):
         with pytest.raises(CorruptRecord, match=f"{name}.*No such file"):
@@ -61,6 +67,7 @@ def test_the_state(state, read):
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("is_written", [False, True])
 def test_a_view_in_another_thread(state, read, is_written):
+    """A view reads a key from the live database, or with its own iterator once the key is written. Both ways fail."""
     with closing(state.view()) as view, ThreadPoolExecutor(1) as pool:
         state.write([(KEY, b"new")] * is_written, ())
         name = remove_table(state.path)
@@ -87,6 +94,7 @@ def test_the_engine_that_the_log_uses(path):
 
 
 def test_a_compaction_does_not_go_on_without_it(state):
+    """The compaction fails within LevelDB, which reports that at the next write."""
     remove_table(state.path)
     state.compact()
     with pytest.raises(NodeFatal, match="No such file"):
@@ -94,6 +102,7 @@ def test_a_compaction_does_not_go_on_without_it(state):
 
 
 def test_a_copy_and_a_start(path, tmp_path):
+    """Neither a copy of the state for a snapshot nor the state itself can be opened without the table."""
     with closing(StateStore.open(path, create=False)) as state, closing(StateCopy(state, tmp_path / "copy")) as copy:
         name = remove_table(path)
         with pytest.raises(FileNotFoundError, match=name):
@@ -103,6 +112,8 @@ def test_a_copy_and_a_start(path, tmp_path):
 
 
 def test_another_missing_file_is_no_reason_for_an_error_or_a_scan(state, monkeypatch):
+    """An unrelated call has left ENOENT in `errno`. A miss is still answered without an iterator."""
+
     class WithoutIterators:
         get = state._handle.get
 

@@ -1,4 +1,10 @@
-"""A state in which an earlier release has split a deleted key between two tables is made safe when it is opened."""
+"""A state in which an earlier release has split a deleted key between two tables is made safe when it is opened.
+
+While a LevelDB snapshot is open (`take_snapshot`), a compaction can leave a key's tombstone at the end of one table and
+its old value at the start of the next. If LevelDB later compacts the first table alone, it drops the tombstone, and the
+value comes back. The *cure* is a second tombstone, which `protect_split_keys` writes into a new write-ahead file before
+LevelDB opens. That function returns the number of keys that it has cured.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +29,9 @@ from tests.unit.storage.old_releases import take_snapshot
 from tests.unit.storage.stores import flip
 
 OPTIONS = replace(STATE_OPTIONS, table_bytes=1 << 20, block_bytes=1024)
-KEY = b"k" * 40_000  # fills a block by itself, and needs two fragments of a log
+# The key fills a block of a table by itself, and needs two fragments of a write-ahead file.
+KEY = b"k" * 40_000
+# These are the successive values of KEY, where None is a deletion.
 HISTORIES = {
     "the tombstone ends the table": [b"old", None],
     "a value ends the table": [b"older", b"old", None],
@@ -31,6 +39,7 @@ HISTORIES = {
 
 
 def as_old_release(path: Path) -> closing[StateStore]:
+    """Open the state without the cure."""
     engine = Engine.open(path, OPTIONS, create=True)
     return closing(StateStore(engine, engine.handle))
 
@@ -38,6 +47,7 @@ def as_old_release(path: Path) -> closing[StateStore]:
 def split(path: Path, history: list[bytes | None]) -> None:
     """Write `history` to KEY, so that its first value begins a table and the later versions end the one before."""
     with as_old_release(path) as state:
+        # The filling makes the first table reach its full size just before the oldest version of KEY.
         filling = bytes(OPTIONS.table_bytes - (len(KEY) // 2 if len(history) == 2 else len(KEY) + 20_000))
         state.write([(b"a", filling), (b"z", b"last")], ())
         releases = []
@@ -73,14 +83,18 @@ def test_the_key_comes_back_without_the_cure(path):
 
 def test_the_key_stays_deleted(path):
     with reopened(path) as state:
-        assert (compact_first_table(state), state.repaired) == (None, None)
+        value = compact_first_table(state)
+        assert value is None
+        assert state.repaired is None
         state.compact()
         assert list(state.iterate(b"", None)) == [(b"a", b"new"), (b"z", b"last")]
     assert not split_keys.split_keys(read_manifest(path))
 
 
 def test_a_compaction_that_starts_with_the_database_comes_too_late(path, tmp_path):
-    for _ in range(4):  # each opening adds a table to level 0, and four of them are merged
+    """LevelDB has a compaction due as soon as it opens. That brings the key back, unless the cure precedes it."""
+    # Each opening adds a table to level 0, and LevelDB merges that level once it has four.
+    for _ in range(4):
         with as_old_release(path) as state:
             state.write([(b"a", b"new")], ())
     with as_old_release(shutil.copytree(path, tmp_path / "uncured")) as state:
@@ -121,7 +135,9 @@ def test_a_key_within_a_logged_value_is_not_taken_for_a_write(path):
     with as_old_release(path) as state:
         state.write([(b"b", KEY)], ())
     with reopened(path) as state:
-        assert (compact_first_table(state), state.get(b"b")) == (None, KEY)
+        value = compact_first_table(state)
+        assert value is None
+        assert state.get(b"b") == KEY
 
 
 @pytest.mark.parametrize("history", [[b"old", b""], [b"old", None, b"new"]])
@@ -135,6 +151,7 @@ def test_a_split_key_that_exists_is_left_alone(tmp_path, history):
 @pytest.mark.slow
 @pytest.mark.parametrize("has_logged_write", [False, True])
 def test_a_crash_during_the_cure_loses_nothing(path, tmp_path, has_logged_write):
+    """The cure's file is left cut off or partly zeroed. The next start repeats the cure, and keeps earlier writes."""
     with as_old_release(path) as state:
         if has_logged_write:
             state.write([(b"b", b"logged")], ())
@@ -146,11 +163,14 @@ def test_a_crash_during_the_cure_loses_nothing(path, tmp_path, has_logged_write)
         copy = shutil.copytree(path, tmp_path / "copy")
         (copy / log.name).write_bytes(left)
         with reopened(copy) as state:
-            assert (compact_first_table(state), state.get(b"b")) == (None, b"logged" if has_logged_write else None)
+            value = compact_first_table(state)
+            assert value is None
+            assert state.get(b"b") == (b"logged" if has_logged_write else None)
         shutil.rmtree(copy)
 
 
 def test_the_copies_of_a_state_and_of_evidence_are_safe(path, tmp_path):
+    """The cure also covers the scratch copies from which a set-aside state (evidence) and a snapshot are read."""
     shutil.copytree(path, evidence := tmp_path / "evidence-1-9" / "state-1")
     files = sorted(evidence.iterdir())
     state = open_evidence(tmp_path)
@@ -179,18 +199,23 @@ def test_a_sound_state_costs_only_a_look_at_the_manifest(tmp_path, monkeypatch):
         state.write([(b"%d" % number, bytes(300_000)) for number in range(10)], ())
         state.compact()
     assert len(list(tmp_path.glob("*.ldb"))) > 1
+    # Calling any of the functions that read or write other files would now raise an error.
     for name in ("newest_entry", "read_log", "log_of_deletes"):
         monkeypatch.setattr(split_keys, name, None)
     StateStore.open(tmp_path, create=False).close()
 
 
 def test_a_table_is_read_as_leveldb_reads_it(tmp_path):
-    rng, keys, is_deleted = Random(1), [b"key/%d" % number for number in range(400)], {}
+    """`newest_entry` parses a table by hand. It finds each key's last put or deletion, and None for any other key."""
+    rng = Random(1)
+    keys = [b"key/%d" % number for number in range(400)]
+    is_deleted = {}
     with as_old_release(tmp_path) as state:
         for key in rng.choices(keys, k=600):
             is_deleted[key] = rng.random() < 0.4
             state.write(() if is_deleted[key] else [(key, bytes(rng.randrange(300)))], [key] * is_deleted[key])
-    with as_old_release(tmp_path):  # turns the log into a table
+    # Opening the state again turns the write-ahead file into a table.
+    with as_old_release(tmp_path):
         (table,) = tmp_path.glob("*.ldb")
     for key in (b"", *keys, b"z"):
         entry = newest_entry(table, key)

@@ -25,13 +25,14 @@ NEW = {b"k%d" % number: b"new" * 120 for number in range(8)}
 def prepare(path: Path) -> Path:
     """Make a state in which a table of several blocks replaces and deletes older values. Return that table."""
     for puts, deletes in (({b"k1": b"old", b"k7": b"old", b"k9": b"old"}, ()), (NEW, (b"k9",)), ({}, ())):
-        with closing(StateStore.open(path, create=True, options=OPTIONS)) as state:  # turns the last write into a table
+        # Each opening turns the previous write into a table.
+        with closing(StateStore.open(path, create=True, options=OPTIONS)) as state:
             state.write(puts.items(), deletes)
     return max(path.glob("*.ldb"))
 
 
 def reads(state: StateStore) -> Iterator[tuple[Callable[[], object], object]]:
-    """Every kind of read, with its right answer."""
+    """Yield every kind of read, each with its right answer."""
 
     def listed(start: bytes, stop: bytes | None, reverse: bool) -> object:
         return list(state.iterate(start, stop, reverse=reverse))
@@ -48,9 +49,14 @@ def reads(state: StateStore) -> Iterator[tuple[Callable[[], object], object]]:
 
 
 def damage_everywhere(directory: Path, *, while_open: bool) -> None:
+    """Damage one byte of the table at a time, before or after the state is opened, and try every read.
+
+    The opening or a read may raise `CorruptRecord`, but no read may give a wrong answer.
+    """
     table = prepare(directory / "whole")
     content = table.read_bytes()
-    end = len(content) - 220  # the Bloom filter, the index and the footer are behind this offset
+    # The Bloom filter, the index and the footer lie behind this offset, and each of their bytes is tried.
+    end = len(content) - 220
     noticed = 0
     for offset in (*range(0, end, 101), *range(end, len(content))):
         copy = shutil.copytree(table.parent, directory / "copy")
@@ -78,12 +84,16 @@ def test_damage_before_a_table_is_opened(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_damage_to_an_open_table(tmp_path: Path) -> None:
-    """In a process of its own, which has opened its storage as a node does."""
+    """This runs the end of this file in a new process, which first opens its storage as a node does.
+
+    That step stops LevelDB from mapping tables into memory, where later damage to an index would go unverified.
+    """
     subprocess.run([sys.executable, __file__, tmp_path], check=True, timeout=100)
 
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_damage_is_not_taken_for_the_end(tmp_path: Path, reverse: bool) -> None:
+    """The last block that the iteration reaches is damaged. The iteration must fail instead of ending early."""
     for puts in (NEW, {}):
         with closing(StateStore.open(tmp_path, create=True, options=OPTIONS)) as state:
             state.write(puts.items(), ())

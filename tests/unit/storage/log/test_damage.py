@@ -1,6 +1,13 @@
-"""A damaged log is refused with the reason, whichever file is damaged. It is never silently shorter.
+"""A damaged Raft log is refused with the reason, whichever file is damaged. It is never silently shorter.
 
-The damage is done to an image of the files, taken without closing the log, as `kill -9` would leave them.
+The log is a real LevelDB in `log`, and a *log file* here is one of LevelDB's write-ahead files. Each write is a
+numbered, synced batch with a *tail*, a record of the hard state and the last index. Once a batch is durable, its number
+goes into the *watermark*, the file `log.watermark`, which has two slots at the offsets 0 and 4096. A write counts as
+acknowledged if the watermark includes it. Each entry also stores its predecessor's term, which chains the entries.
+
+The damage is done to an `image`, a copy of the files as `kill -9` would leave them. `flip` flips a bit, and `cut`
+removes a file's last bytes. `fill` appends entries of term 1, one batch each, whose data is their index followed by
+zeros. `entries(first, *terms)` makes entries, and `everything` reads all entries of a log.
 """
 
 from __future__ import annotations
@@ -29,7 +36,7 @@ DATA_BYTES = 400
 
 
 class Original:
-    """A log with entries in tables and in its newest log file, and images of it."""
+    """An open log with the entries 1 to 40 in a table and 41 to 80 in its newest log file, and images of it."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -53,11 +60,12 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Original]:
 
 
 def refused(data_dir: Path) -> StoreDamaged:
+    """Check that the log is refused as damaged, with its path and the remedy, and return the error."""
     with pytest.raises(StoreDamaged) as caught:
         open_log(data_dir).close()
     text = str(caught.value)
     assert text.startswith(str(data_dir)), text
-    assert "`raftkv member replace NAME`" in text  # the way out
+    assert "`raftkv member replace NAME`" in text
     return caught.value
 
 
@@ -198,8 +206,10 @@ def test_the_watermark_keeps_the_newer_slot(tmp_path: Path) -> None:
 
 
 def torn(original: Original, tear: Callable[[Path, int], None], *, acknowledged: bool) -> Path:
-    """An image taken while one more entry is written: the file has a part of it, and the watermark does not include it
-    yet."""
+    """Return an image of the original log with a further entry of 7,680 bytes, whose write `tear` has damaged.
+
+    `tear` gets the log file and the offset of that write. Only if `acknowledged` does the watermark include the write.
+    """
     source = original.image()
     log = open_log(source)
     index = log.last_index() + 1
@@ -243,10 +253,12 @@ def test_a_torn_write_that_was_not_acknowledged_is_cut_off(
 ) -> None:
     data_dir = torn(original, tear, acknowledged=False)
     if tear in (flip_it, zero_it):
-        assert log_has_members(data_dir / "log")  # a node that has joined a cluster asks this first
+        # A node that has joined a cluster asks this first, so the question must tolerate the torn write too.
+        assert log_has_members(data_dir / "log")
     log = open_log(data_dir)
     assert everything(log) == original.written
-    if tear in (flip_it, zero_it):  # LevelDB itself takes the others for the end of the file
+    # LevelDB itself takes the other tears for the end of the file, so they need no repair.
+    if tear in (flip_it, zero_it):
         assert log.repaired is not None
         assert "cut at offset" in log.repaired
     more = fill(log, 3)
@@ -277,15 +289,15 @@ def test_a_torn_write_may_be_followed_by_the_empty_file_of_an_interrupted_start(
 
 
 def unacknowledged(data_dir: Path, written: list[Entry], *, in_new_file: bool) -> tuple[Path, int]:
-    """A log with `written`, and with one write of several blocks that the watermark does not include.
+    """Leave an image in `left` of a log with `written`, and with one write of 100 KB that the watermark lacks.
 
-    Returns:
-        The newest log file, and where the write begins in it.
+    Return the newest log file, and the offset at which that write begins in it.
     """
     log = new_log(data_dir / "running")
     log.append(HardState(1, 0, 0), written)
     if in_new_file:
-        log._engine.compact()  # LevelDB begins a new log file
+        # A compaction makes LevelDB begin a new log file.
+        log._engine.compact()
     log._watermark.advance = lambda batch: None  # type: ignore[method-assign]
     start = newest_log_file(data_dir / "running" / "log").stat().st_size
     log.append(HardState(1, 0, 0), [entry(index, 1, bytes(range(1, 256)) * 40) for index in range(11, 21)])
@@ -304,8 +316,10 @@ def test_a_large_write_may_be_torn_anywhere(tmp_path: Path, in_new_file: bool) -
     pages = range(start // 4096 * 4096, len(whole), 4096)
     assert len(pages) > 20
     for page in pages:
-        kept, rest = max(page, start), whole[page + 4096 :]
+        kept = max(page, start)
+        rest = whole[page + 4096 :]
         hole = bytes(min(page + 4096, len(whole)) - kept)
+        # From this page on, the file is cut off, or is all zeros, or lacks only this page.
         for end in (b"", bytes(len(whole) - kept), hole + rest):
             left = image(tmp_path / "left", tmp_path / "torn")
             (left / "log" / file.name).write_bytes(whole[:kept] + end)
@@ -317,7 +331,7 @@ def test_a_large_write_may_be_torn_anywhere(tmp_path: Path, in_new_file: bool) -
 
 
 def test_a_damaged_write_before_another_is_never_cut_off(tmp_path: Path) -> None:
-    """Even if an old watermark includes neither: the second write began after the first was durable."""
+    """The watermark includes neither write, but the second began only after the first was durable."""
     unacknowledged(tmp_path, entries(1, *[1] * 10), in_new_file=False)
     log = open_log(tmp_path / "left")
     log._watermark.advance = lambda batch: None  # type: ignore[method-assign]
@@ -373,6 +387,7 @@ def rewrite(data_dir: Path, change: Callable[[LogStore], None]) -> None:
 
 
 def put(log: LogStore, key: bytes, value: bytes | None) -> None:
+    """Write or delete a raw record of the log's database, bypassing all checks."""
     batch = log._engine.batch(sync=True)
     if value is None:
         batch.delete(key)
@@ -382,6 +397,7 @@ def put(log: LogStore, key: bytes, value: bytes | None) -> None:
 
 
 def swapped(log: LogStore) -> None:
+    """Store the bytes of entry 30 under the key of entry 31."""
     value = log._engine.get(keys.entry_key(30))
     assert value is not None
     put(log, keys.entry_key(31), value)
@@ -393,6 +409,7 @@ def of_another_term(log: LogStore) -> None:
 
 def of_no_kind(log: LogStore) -> None:
     key = keys.entry_key(30)
+    # The record has the previous term 1, the term 1 and the undefined kind 9.
     put(log, key, keys.append_checksum(key, bytes(7) + b"\x01" + bytes(7) + b"\x01" + b"\x09data"))
 
 
@@ -401,6 +418,7 @@ def without_tails(log: LogStore) -> None:
         put(log, keys.tail_key(index), None)
 
 
+# Each row has a change to the original's 80 entries, and a part of the expected fault.
 CHAIN_FAULTS: list[tuple[Callable[[LogStore], None], str]] = [
     (lambda log: put(log, keys.entry_key(30), None), "log entry 30: the entry is missing; the next entry is 31"),
     (lambda log: put(log, keys.entry_key(80), None), "the entries end at index 79, term 1; the last write ended at"),
@@ -428,12 +446,14 @@ def test_a_broken_chain(original: Original, change: Callable[[LogStore], None], 
 
 def test_a_record_that_goes_bad_while_the_node_runs(original: Original) -> None:
     data_dir = original.image()
-    log = open_log(data_dir)  # nothing is in memory after a restart
+    # After a restart, no entry is in memory.
+    log = open_log(data_dir)
     put(log, keys.entry_key(30), b"rotten, but LevelDB knows no better")
     assert len(log.entries(1, 30, 1 << 20)) == 29
     with pytest.raises(CorruptRecord, match="log entry 30: checksum does not match") as caught:
         log.entries(1, 40, 1 << 20)
-    assert (caught.value.index, caught.value.key) == (30, keys.entry_key(30))
+    assert caught.value.index == 30
+    assert caught.value.key == keys.entry_key(30)
     put(log, keys.entry_key(50), None)
     with pytest.raises(CorruptRecord, match="log entry 50: the entry is missing"):
         log.entries(50, 51, 1 << 20)
@@ -449,8 +469,10 @@ def test_log_files_are_read_as_leveldb_writes_them(tmp_path: Path) -> None:
         log.append(HardState(1, 0, 0), [entry(index, 1, bytes([index]) * size)])
     (file,) = log_files(tmp_path / "log")
     content = read_log(file)
-    assert (content.fault, content.end) == (None, file.stat().st_size)
+    assert content.fault is None
+    assert content.end == file.stat().st_size
     sequences = [record.sequences for record in content.records]
+    # Each record's range of LevelDB's sequence numbers begins where the previous one ends.
     assert all(one[1] == other[0] for one, other in itertools.pairwise(sequences))
     key, value = keys.encode_entry(entry(7, 1, b"\x07" * 100_000), 1)
     assert key in content.records[-2].payload
@@ -486,7 +508,7 @@ def test_a_malformed_record_with_a_right_checksum(tmp_path: Path, key: bytes) ->
 
 
 def test_the_watermark_has_its_full_size_from_the_start(tmp_path: Path) -> None:
-    """So that advancing it needs no space, and changes no metadata that a power cut could lose."""
+    """Advancing the watermark therefore needs no space, and changes no metadata that a power cut could lose."""
     watermark = Watermark.create(tmp_path / "watermark", 1, 1)
     size = watermark.path.stat().st_size
     watermark.advance(1)
@@ -495,7 +517,7 @@ def test_the_watermark_has_its_full_size_from_the_start(tmp_path: Path) -> None:
 
 
 def test_a_term_a_vote_a_truncation_and_new_entries_survive_a_crash_together_or_not_at_all(tmp_path: Path) -> None:
-    """Rule Z4. The crash keeps any prefix of the bytes that the write adds to LevelDB's log file."""
+    """The crash keeps any prefix of the write's bytes. Only the whole write takes effect (invariant Z4)."""
     source = tmp_path / "source"
     log = new_log(source)
     before = (HardState(1, 1, 1), [entry(index, 1) for index in (1, 2, 3, 4)])
@@ -503,7 +525,8 @@ def test_a_term_a_vote_a_truncation_and_new_entries_survive_a_crash_together_or_
     log.append(*before)
     file = newest_log_file(source / "log")
     size = file.stat().st_size
-    log._watermark.advance = lambda batch: None  # type: ignore[method-assign]  # the crash comes first
+    # The crash comes before the watermark is advanced.
+    log._watermark.advance = lambda batch: None  # type: ignore[method-assign]
     log.append(after[0], after[1][1:])
     added = file.stat().st_size - size
     for lost in (*range(0, added, 8), added):

@@ -1,4 +1,8 @@
-"""Any history of a log, with restarts, kills and power losses, compared with a plain list."""
+"""Any history of a real Raft log, with restarts, kills and power losses, is compared with a plain list.
+
+`new_log` and `open_log` create and reopen the log on LevelDB. `image` copies its files as a kill would leave them. A
+`HardState` is (term, vote, commit index), and a `SnapshotMeta` is (index, term, membership).
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,10 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(back=st.integers(0, 4), new=payloads, raised=terms, vote=st.integers(0, 3), committed=st.integers(0, 9))
     def append(self, back: int, new: list[tuple[int, int]], raised: int, vote: int, committed: int) -> None:
+        """Append entries, which replace up to `back` uncommitted ones. Each of `new` is (rise of the term, data size).
+
+        The current term rises by a further `raised`, and the commit index by up to `committed`.
+        """
         first = max(self.last + 1 - back, self.hard_state.commit + 1, self.meta.index + 1)
         term = prev = self.term(first - 1)
         added = []
@@ -79,6 +87,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), ahead=st.integers(0, 5), matches=st.booleans())
     def install(self, data: st.DataObject, ahead: int, matches: bool) -> None:
+        """Install a snapshot. If it `matches` an entry, the later entries stay; otherwise it replaces the whole log."""
         if matches and self.entries:
             index = data.draw(st.integers(self.meta.index + 1, self.last))
             term = self.term(index)
@@ -100,7 +109,8 @@ class LogMachine(RuleBasedStateMachine):
     @rule(whole=st.booleans())
     def restart(self, whole: bool) -> None:
         if whole:
-            self.log._engine.compact()  # so that a part of it is in tables
+            # A compaction moves the entries into tables.
+            self.log._engine.compact()
         self.log.close()
         self.log = open_log(self.data_dir)
 
@@ -115,10 +125,11 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(committed=st.integers(0, 5), lost=st.integers(1, 400), zeros=st.booleans())
     def lose_power(self, committed: int, lost: int, zeros: bool) -> None:
-        """A write that has not ended is there as a whole or not at all."""
+        """Tear a write of the hard state, by cutting off or zeroing its last bytes. It counts wholly or not at all."""
         before = self.hard_state
         after = replace(before, commit=min(self.last, before.commit + committed))
         start = newest_log_file(self.log._engine.path).stat().st_size
+        # The write is not acknowledged, so the watermark, which records the last durable write, does not include it.
         self.log._watermark.advance = lambda batch: None  # type: ignore[method-assign]
         self.log.append(after, ())
         self.images += 1
@@ -140,8 +151,10 @@ class LogMachine(RuleBasedStateMachine):
     def holds_what_was_written(self) -> None:
         log = self.log
         assert log.initial_state() == (self.hard_state, self.meta.conf)
-        assert (log.snapshot(), log.state_name) == (self.meta, self.state_name)
-        assert (log.first_index(), log.last_index()) == (self.meta.index + 1, self.last)
+        assert log.snapshot() == self.meta
+        assert log.state_name == self.state_name
+        assert log.first_index() == self.meta.index + 1
+        assert log.last_index() == self.last
         assert log.entries(log.first_index(), log.last_index() + 1, 1 << 40) == self.entries
         for index in range(self.meta.index, self.last + 1):
             assert log.term(index) == self.term(index)

@@ -1,4 +1,13 @@
-"""The log across restarts: all entries are there, and the logs of other nodes are refused."""
+"""The Raft log across restarts: all entries are there, and the logs of other nodes are refused.
+
+`new_log` creates a real log on LevelDB for `IDENTITY` (node n2, id 2, of cluster 0xC1), and `open_log` reopens it.
+`fill` appends entries of term 1, one batch each. `entries(first, *terms)` and `entry(index, term)` make entries,
+`everything` reads all entries of a log, and `image` copies its files as a kill would leave them. A `HardState` is
+(term, vote, commit index), and a `SnapshotMeta` is (index, term, membership).
+
+Each batch also writes a *tail*, a record of the hard state whose key follows that of the last entry. The *watermark* is
+a file beside the log that records the last durable batch.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +43,8 @@ def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:
     log.close()
     log = open_log(tmp_path)
     assert log.initial_state() == (HardState(4, 1, 2), ConfState((1, 2)))
-    assert (log.first_index(), log.last_index()) == (3, 4)
+    assert log.first_index() == 3
+    assert log.last_index() == 4
     assert everything(log) == [entry(3, 2), entry(4, 4)]
     assert [log.term(index) for index in (2, 3, 4)] == [1, 2, 4]
     assert log.snapshot() == SnapshotMeta(2, 1, ConfState((1, 2)))
@@ -48,13 +58,19 @@ def test_an_installed_snapshot_is_there_after_a_restart(tmp_path: Path) -> None:
     log.install(meta, HardState(2, 0, 3), "state-4")
     log.close()
     log = open_log(tmp_path)
-    assert (log.state_name, log.snapshot(), everything(log)) == ("state-4", meta, written[3:])
+    assert log.state_name == "state-4"
+    assert log.snapshot() == meta
+    assert everything(log) == written[3:]
     far = SnapshotMeta(900, 7, CONF)
     log.install(far, HardState(8, 0, 900), "state-5")
     log.close()
     log = open_log(tmp_path)
-    assert (log.state_name, log.snapshot(), everything(log)) == ("state-5", far, [])
-    assert (log.hard_state, log.last_index(), log.term(900)) == (HardState(8, 0, 900), 900, 7)
+    assert log.state_name == "state-5"
+    assert log.snapshot() == far
+    assert everything(log) == []
+    assert log.hard_state == HardState(8, 0, 900)
+    assert log.last_index() == 900
+    assert log.term(900) == 7
     log.close()
 
 
@@ -80,6 +96,7 @@ def test_a_commit_index_may_be_written_alone(tmp_path: Path) -> None:
 
 
 def test_refused_mistakes_change_nothing(tmp_path: Path) -> None:
+    """`MISTAKES` are calls that Raft never makes, such as an append with a gap or a second vote in one term."""
     log = new_log(tmp_path)
     prepare_for_mistakes(log)
     before = (log.initial_state(), everything(log), log.snapshot(), log.state_name)
@@ -115,6 +132,7 @@ def test_the_space_of_compacted_entries_is_freed(tmp_path: Path) -> None:
             while log.reclaim_space():
                 pass
             most = max(most, log.size_bytes())
+    # The log never takes the space of 80 entries, which is less than half of the 200 that were written.
     assert most < 4 * 20 * len(data) < len(written) * len(data) / 2
     assert everything(log) == written[190:]
     log.close()
@@ -138,8 +156,8 @@ def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
             faults.append(fault)
             raise
 
-    giving = threading.Thread(target=reclaim_space)
-    giving.start()
+    reclaiming = threading.Thread(target=reclaim_space)
+    reclaiming.start()
     written = []
     try:
         for index in range(1, 601):
@@ -148,7 +166,8 @@ def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
             log.append(HardState(1, 1, index), written[-1:])
             if index % 50 == 0:
                 log.compact(SnapshotMeta(index - 20, 1, CONF))
-                may_reclaim.clear()  # `image` waits for a moment in which no file changes
+                # The other thread pauses, because `image` waits for a moment in which no file changes.
+                may_reclaim.clear()
                 left = image(tmp_path, tmp_path.with_name(f"{tmp_path.name}-{index}"))
                 found = open_log(left)
                 assert everything(found) == written[index - 20 :]
@@ -159,13 +178,14 @@ def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
     finally:
         ended.set()
         may_reclaim.set()
-        giving.join()
+        reclaiming.join()
     assert everything(log) == written[580:]
     log.close()
     assert not faults
 
 
 def test_entries_come_from_memory_and_disk_alike(tmp_path: Path) -> None:
+    """The log keeps `RECENT_BYTES_MAX` in memory, which is at most eight of these 20 entries. Reads span both parts."""
     log = new_log(tmp_path)
     big = RECENT_BYTES_MAX // 8
     written = [entry(index, 1, bytes([index]) * big) for index in range(1, 21)]
@@ -197,7 +217,8 @@ def test_compaction_gives_the_space_back(tmp_path: Path) -> None:
 def test_a_compaction_cut_short_is_ended_by_the_next_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = new_log(tmp_path / "a")
     written = fill(log, 50)
-    monkeypatch.setattr(LogStore, "_purge", lambda *_: None)  # killed between the batch and the deletes
+    # The process is killed after the batch that records the compaction, and before the deletes.
+    monkeypatch.setattr(LogStore, "_purge", lambda *_: None)
     log.compact(SnapshotMeta(20, 1, CONF))
     image(tmp_path / "a", tmp_path / "b")
     log.close()
@@ -221,8 +242,10 @@ def test_tails_are_deleted_with_their_entries_except_the_last_one(tmp_path: Path
     log.compact(SnapshotMeta(50, 1, CONF))
     assert stored_keys(log) == [keys.tail_key(50)]
     log.close()
-    log = open_log(tmp_path)  # only the tail is left
-    assert (log.first_index(), log.last_index()) == (51, 50)
+    # Only the tail is left, and it suffices to restore the log's position.
+    log = open_log(tmp_path)
+    assert log.first_index() == 51
+    assert log.last_index() == 50
     assert stored_keys(log) == [keys.tail_key(50)]
     fill(log, 10)
     log.compact(SnapshotMeta(55, 1, CONF))
@@ -231,7 +254,8 @@ def test_tails_are_deleted_with_their_entries_except_the_last_one(tmp_path: Path
     assert stored_keys(log) == [keys.tail_key(100)]
     log.close()
     log = open_log(tmp_path)
-    assert (log.last_index(), log.hard_state) == (100, HardState(2, 0, 100))
+    assert log.last_index() == 100
+    assert log.hard_state == HardState(2, 0, 100)
     log.close()
 
 
@@ -239,11 +263,14 @@ def test_entries_that_are_replaced_take_their_tails_with_them(tmp_path: Path) ->
     log = new_log(tmp_path)
     fill(log, 5)
     log.append(HardState(1, 0, 4), [entry(index, 1) for index in range(6, 10)])
-    log.append(HardState(2, 0, 4), [entry(6, 2)])  # from a new leader
+    # A new leader replaces the entries 6 to 9, whose tail was that of index 9.
+    log.append(HardState(2, 0, 4), [entry(6, 2)])
     assert stored_keys(log) == [keys.tail_key(0), *with_tails(range(1, 7))]
     log.close()
     log = open_log(tmp_path)
-    assert (log.last_index(), log.term(6), log.hard_state) == (6, 2, HardState(2, 0, 4))
+    assert log.last_index() == 6
+    assert log.term(6) == 2
+    assert log.hard_state == HardState(2, 0, 4)
     log.close()
 
 
@@ -251,7 +278,8 @@ def test_entries_that_are_replaced_take_their_tails_with_them(tmp_path: Path) ->
 def test_the_tables_of_a_growing_log_do_not_overlap(tmp_path: Path) -> None:
     """LevelDB must have nothing to merge; otherwise, it writes each entry twice more."""
     log = new_log(tmp_path)
-    written = fill(log, 500, data_bytes=100_000)  # twelve tables
+    # The 50 MB fill about twelve tables.
+    written = fill(log, 500, data_bytes=100_000)
     log.close()
     messages = (tmp_path / "log" / "LOG").read_text()
     assert len(re.findall(r"Level-0 table #\d+: \d+ bytes OK", messages)) > 8
@@ -314,8 +342,10 @@ def test_another_nodes_store_is_refused(tmp_path: Path, other: keys.Identity) ->
         with pytest.raises(StoreForeign, match=r"belongs to node 'n2' \(2\) of cluster c1, not to node") as caught:
             open_log(tmp_path, other, create=create)
         assert caught.value.path == tmp_path / "log"
+    # The creation time is no part of what must match.
     log = open_log(tmp_path, replace(IDENTITY, created_unix_s=5))
-    assert (everything(log), log.identity) == (written, IDENTITY)
+    assert everything(log) == written
+    assert log.identity == IDENTITY
     log.close()
 
 
@@ -382,7 +412,8 @@ def test_a_second_opener_is_refused(tmp_path: Path) -> None:
         "except StoreLocked as error: print(error)"
     )
     command = [sys.executable, "-c", code, str(tmp_path)]
-    for _ in range(2):  # the first attempt must not have released our lock
+    # The second round shows that the first attempt has not released this process's lock.
+    for _ in range(2):
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=ROOT, check=True)
         assert f"{tmp_path / 'log'}: open in another process; stop that process" in result.stdout
     fill(log, 1)
@@ -394,13 +425,13 @@ def test_after_a_failed_write_nothing_is_written(tmp_path: Path, monkeypatch: py
     written = fill(log, 3)
     before = (log.hard_state, log.last_index())
 
-    class Failing:
+    class FailingBatch:
         def put(self, key: bytes, value: bytes) -> None: ...
 
         def write(self) -> None:
             raise leveldb.IOError(b"IO error: 000003.log: No space left on device")
 
-    monkeypatch.setattr(log._engine, "batch", lambda *, sync: Failing())
+    monkeypatch.setattr(log._engine, "batch", lambda *, sync: FailingBatch())
     with pytest.raises(WriteFailed, match=r"synced write failed: IO error: 000003\.log: No space left"):
         log.append(HardState(9, 9, 3), entries(4, 9))
     monkeypatch.undo()
@@ -415,7 +446,8 @@ def test_after_a_failed_write_nothing_is_written(tmp_path: Path, monkeypatch: py
             attempt()
     assert (log.hard_state, log.last_index(), everything(log)) == (*before, written)
     log.close()
-    assert not log._engine.closed  # closing would flush
+    # The database is left open, because closing it would flush its buffers.
+    assert not log._engine.closed
     image(tmp_path / "a", tmp_path / "b")
     after = open_log(tmp_path / "b")
     assert everything(after) == written
@@ -449,13 +481,16 @@ def test_missing_access_rights_are_reported(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_the_history_and_a_snapshots_term_starts_are_there_after_a_restart(tmp_path: Path) -> None:
-    log, starts = new_log(tmp_path), [TermStart(3, 2, 77, 1)]
+    log = new_log(tmp_path)
+    starts = [TermStart(3, 2, 77, 1)]
     log.save_history(b"history")
     log.save_term_starts(starts)
-    assert (log.history, log.term_starts) == (b"history", starts)
+    assert log.history == b"history"
+    assert log.term_starts == starts
     log.close()
     log = open_log(tmp_path)
-    assert (log.history, log.term_starts) == (b"history", starts)
+    assert log.history == b"history"
+    assert log.term_starts == starts
     log.close()
 
 
@@ -465,13 +500,16 @@ def test_a_snapshot_that_contradicts_the_log_removes_the_entries_after_it(tmp_pa
     log.install(SnapshotMeta(3, 2, CONF), HardState(2, 0, 3), "state-2")
     log.close()
     log = open_log(tmp_path)
-    assert (log.last_index(), log.term(3), everything(log)) == (3, 2, [])
+    assert log.last_index() == 3
+    assert log.term(3) == 2
+    assert everything(log) == []
     log.close()
 
 
 def test_every_batch_of_the_log_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even one that only deletes, since a start repairs no torn write but the last."""
-    synced, batch = set(), Engine.batch
+    """Even a batch that only deletes is synced, because a start repairs no torn write but the last."""
+    synced = set()
+    batch = Engine.batch
     monkeypatch.setattr(Engine, "batch", lambda self, *, sync: synced.add(sync) or batch(self, sync=sync))
     log = new_log(tmp_path)
     fill(log, 5)

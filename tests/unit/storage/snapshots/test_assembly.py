@@ -1,5 +1,12 @@
-"""Snapshots assembled from local and requested data: the state is always right, and a small difference needs little
-data."""
+"""A snapshot is assembled from local and requested data. The state is right, and a small difference needs little data.
+
+A snapshot file is a header, *blocks* of sorted records of 32 KiB or more, and a trailer that is padded to
+`ALIGNMENT_BYTES`. The receiver gets the digests of all blocks, and builds those that it can from its own state or from
+an earlier transfer in `incoming`. It *wants* the rest. If it has a similar block, it sends the digests of that block's
+*pieces*, and gets a *recipe* with only the new bytes. `finish` builds the state, and returns its folder's name.
+
+The files are real, and `transfer` stands for the network. `image` copies a directory as a kill would leave it.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +48,7 @@ def view_of(content: Mapping[bytes, bytes]) -> Records:
 
 @pytest.fixture(scope="module")
 def content() -> Content:
-    """A few megabytes, mostly in short records."""
+    """Return a state of about 4 MB, mostly in short records."""
     random = Random(1)
     short = {b"c%06d" % number: random.randbytes(36) for number in range(20_000)}
     long = {b"r%06d" % number: random.randbytes(random.randrange(100, 400)) for number in range(10_000)}
@@ -58,11 +65,12 @@ def spooled(directory: Path, content: Mapping[bytes, bytes], meta: SnapshotMeta 
 
 
 def begin(receiver: Path, file: SnapshotFile, state: Records) -> AssembledSnapshot:
+    """Begin to receive `file` in the directory `receiver`, whose node has the records `state`."""
     return AssembledSnapshot.open(receiver, file.snapshot_id, file.meta, file.size, file.blocks(), state)
 
 
 def transfer(file: SnapshotFile, to: AssembledSnapshot, bytes_max: int = 1 << 60) -> int:
-    """Send the requested data, or a part of it; returns how many bytes were transferred, including digests."""
+    """Send the requested data, or about `bytes_max` of it. Return the number of bytes sent, including digests."""
     sent = 0
     while to.has_more_wants or to.requested_bytes:
         for want in to.next_wants():
@@ -95,11 +103,12 @@ def test_a_node_without_a_state_gets_all_of_it(tmp_path: Path, file: SnapshotFil
 def test_a_node_killed_while_building_the_state_requests_only_the_lost_part(
     tmp_path: Path, file: SnapshotFile, content: Content, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The file's space is freed while the state grows."""
+    """The received file's space is freed while the state grows, so after a kill only the freed part is sent again."""
     monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
     receiving = begin(tmp_path / "receiver", file, view_of({}))
     transfer(file, receiving)
-    write, written = StateStore.write, 0
+    write = StateStore.write
+    written = 0
 
     def watched(self: StateStore, *batch: Any) -> None:
         nonlocal written
@@ -142,6 +151,7 @@ def changed(content: Content, share: float, seed: int = 3) -> Content:
 def test_an_older_state_costs_about_what_has_changed(
     tmp_path: Path, file: SnapshotFile, content: Content, share: float, most: float
 ) -> None:
+    """If `share` of the records differ, less than the fraction `most` of the file is sent."""
     older = changed({key: value for key, value in content.items() if key != b"big"}, share)
     older[b"big"] = content[b"big"]
     receiving = begin(tmp_path, file, view_of(older))
@@ -171,6 +181,7 @@ def test_any_state_leads_to_that_of_the_snapshot(
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [0.0, 0.1, 0.3, 0.4, 0.5, 0.55, 0.7, 0.9])
 def test_damaged_blocks_are_requested(tmp_path: Path, file: SnapshotFile, content: Content, at: float) -> None:
+    """The receiver has the same state, but with a flipped bit in a table. It requests only what it cannot read."""
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
         store.write(content.items(), ())
         store.compact()
@@ -178,11 +189,13 @@ def test_damaged_blocks_are_requested(tmp_path: Path, file: SnapshotFile, conten
     flip(tables[-1], int(tables[-1].stat().st_size * at))
     with closing(StateStore.open(tmp_path / "state-1", create=False)) as store:
         receiving = begin(tmp_path, file, LocalRecords(store))
-        assert transfer(file, receiving) < 0.2 * file.size  # one record alone is that large
+        # The record `big` alone is about 15% of the file, and the damage may hit it.
+        assert transfer(file, receiving) < 0.2 * file.size
     assert state_in(tmp_path / receiving.finish()) == content
 
 
 def test_a_broken_transfer_goes_on_with_what_has_arrived(tmp_path: Path, file: SnapshotFile, content: Content) -> None:
+    """Four attempts each send a sixth of the file. The fifth needs only the rest, and little is sent twice."""
     sent = 0
     for _ in range(4):
         receiving = begin(tmp_path, file, view_of({}))
@@ -208,6 +221,7 @@ def test_blocks_that_a_power_loss_took_are_requested_again(
         opened.seek(300_000)
         opened.write(bytes(4096))
     receiving = begin(tmp_path, file, view_of({}))
+    # The missing half and the two damaged blocks are sent.
     assert transfer(file, receiving) < 0.7 * file.size
     assert state_in(tmp_path / receiving.finish()) == content
 
@@ -222,17 +236,20 @@ def test_another_snapshot_takes_over_the_blocks_of_the_one_before(
     other = spooled(tmp_path / "other", newer, SnapshotMeta(150, 8, META.conf))
     receiving = begin(tmp_path, other, view_of({}))
     assert {path.stem for path in (tmp_path / "incoming").iterdir()} == {other.snapshot_id.decode()}
+    # Little more than the missing half is sent.
     assert transfer(other, receiving) < 0.65 * other.size
     assert state_in(tmp_path / receiving.finish()) == newer
 
 
 def test_unrequested_data_is_refused(tmp_path: Path, file: SnapshotFile, content: Content) -> None:
+    """Each wrong chunk is refused, and the transfer still completes afterwards."""
     older = {**content, b"c000100": b"older"}
     receiving = begin(tmp_path, file, view_of(older))
     with pytest.raises(SnapshotFailed, match="unrequested bytes"):
         receiving.add(0, b"x", crc32c(b"x"), ())
     wants = receiving.next_wants()
     head = file.read(0, wants[0].length)
+    # The checksum, the offset or the length is wrong, or the chunk is empty.
     for offset, data, checksum in (
         (0, head.data, head.crc32c ^ 1),
         (1, head.data, head.crc32c),
@@ -247,7 +264,8 @@ def test_unrequested_data_is_refused(tmp_path: Path, file: SnapshotFile, content
     block = next(want for want in wants if want.pieces is not None)
     with pytest.raises(ChunkRefused):
         receiving.add(block.offset + 1, b"", 0, ())
-    receiving.add(block.offset, b"", 0, (0, 0, 1 << 30))  # not the right recipe, so the whole block is requested
+    # A recipe that does not give the block makes the receiver request the whole block.
+    receiving.add(block.offset, b"", 0, (0, 0, 1 << 30))
     assert transfer(file, receiving) < 0.1 * file.size
     assert state_in(tmp_path / receiving.finish()) == content
 
@@ -264,6 +282,10 @@ def test_unrequested_data_is_refused(tmp_path: Path, file: SnapshotFile, content
     ],
 )
 def test_a_list_that_is_none_is_refused(tmp_path: Path, file: SnapshotFile, spoil: Callable[[bytes], bytes]) -> None:
+    """A list of blocks is the first block's offset (8 bytes), then each block's length (4 bytes), digest and first key.
+
+    `spoil` cuts or extends the list, or makes that offset huge, or makes the first length zero.
+    """
     with pytest.raises(SnapshotFailed, match="list of the snapshot's blocks is damaged"):
         transfer(
             file,
@@ -276,6 +298,7 @@ def test_few_blocks_change_with_few_records(tmp_path: Path, file: SnapshotFile, 
     other = spooled(tmp_path / "other", {b"a": b"1", **content, b"c010000+": b"", b"r005000+": bytes(100)})
     blocks, others = ({block.digest for block in _blocks(each)} for each in (file, other))
     assert len(blocks) > 50
+    # Each of the three added records changes at most two blocks.
     assert len(others - blocks) <= 6
 
 
@@ -285,6 +308,7 @@ def _blocks(file: SnapshotFile) -> Iterator[object]:
 
 @given(records, records)
 def test_a_recipe_gives_the_block(wanted: Content, other: Content) -> None:
+    """From the pieces of any other block, the recipe and its new bytes build exactly the wanted block."""
     payload, present = (
         snapshot_format.pack_payload(iter(sorted(each.items())), 1 << 30) for each in (wanted, wanted | other)
     )

@@ -1,4 +1,13 @@
-"""Snapshots from disk to disk: complete or not at all, and no data is sent twice."""
+"""Snapshots from disk to disk: complete or not at all, and no data is sent twice.
+
+The sender's *spool* writes a state into a snapshot file, whose size is a multiple of 512. Its id is the index, the term
+and the start of its digest, in 16 hex digits each. The receiver appends chunks to `incoming/<id>.part`. It syncs that
+file every `SYNC_BYTES` and at its end, and notes the synced length in `<id>.offset`. `finish` builds the state in the
+next folder `state-<n>`, freeing the file's space as it goes, and returns the folder's name.
+
+The files and databases are real, and `send` stands for the network. `image` copies a directory as a kill would leave
+it.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +70,7 @@ def file(state: StateStore, spool: SnapshotSpool) -> SnapshotFile:
 
 @pytest.fixture
 def receiver(tmp_path: Path) -> Path:
+    """Return the data directory of a node whose current state is `state-1`."""
     directory = tmp_path / "receiver"
     (directory / "state-1").mkdir(parents=True)
     return directory
@@ -101,7 +111,7 @@ def test_an_empty_state_arrives(tmp_path: Path, spool: SnapshotSpool, receiver: 
 
 
 def test_a_snapshot_has_no_later_writes(state: StateStore, spool: SnapshotSpool, content: dict[bytes, bytes]) -> None:
-    class Busy:
+    class ViewDuringWrites:
         """A view during which the state changes with every record that is read."""
 
         def __init__(self) -> None:
@@ -112,7 +122,7 @@ def test_a_snapshot_has_no_later_writes(state: StateStore, spool: SnapshotSpool,
                 state.write([(key + b"!", b"new"), (key, b"changed")], [key + b"gone"])
                 yield key, value
 
-    busy = Busy()
+    busy = ViewDuringWrites()
     file = spool.create(busy, META)
     busy.view.close()
     expected = MemoryStore()
@@ -135,7 +145,9 @@ def test_equal_states_give_equal_bytes(tmp_path_factory: pytest.TempPathFactory,
     assert files[0].snapshot_id == files[1].snapshot_id
     assert files[0].size % 512 == 0
     again = parsed(files[0].path)
-    assert (again.meta, again.size, again.digest) == (META, files[0].size, files[0].digest)
+    assert again.meta == META
+    assert again.size == files[0].size
+    assert again.digest == files[0].digest
     shutil.rmtree(directory)
 
 
@@ -160,7 +172,8 @@ def test_a_killed_receiver_goes_on_where_its_disk_ends(
 ) -> None:
     monkeypatch.setattr(snapshots, "SYNC_BYTES", 150_000)
     receiving = incoming(receiver, file)
-    send(file, receiving, 400_000)  # synced up to 300,000
+    # At 400,000 bytes, the last sync was at 300,000.
+    send(file, receiving, 400_000)
     killed = image(receiver, tmp_path / "killed")
     receiving.close()
     # After a power loss, unsynced bytes may be anything.
@@ -180,7 +193,9 @@ def test_a_restarted_sender_goes_on_with_the_same_bytes(
     receiving = incoming(receiver, file)
     send(file, receiving, file.size // 2)
     again = SnapshotSpool(file.path.parent).create(state, META)
-    assert (again.snapshot_id, again.meta, again.size) == (file.snapshot_id, META, file.size)
+    assert again.snapshot_id == file.snapshot_id
+    assert again.meta == META
+    assert again.size == file.size
     send(again, receiving)
     assert pairs_in(receiver / receiving.finish()) == content
 
@@ -191,7 +206,9 @@ def test_a_spool_keeps_only_the_newest_snapshot_of_its_process(
     directory = file.path.parent
     newer = spool.create(state, SnapshotMeta(121, 7, META.conf))
     assert list(directory.iterdir()) == [newer.path]
-    assert file.read(0, 8).data == b"rkvSNAP1"  # a transfer under way continues
+    # A transfer that is under way can still read the removed file.
+    assert file.read(0, 8).data == b"rkvSNAP1"
+    # A new spool, as after a restart, removes all earlier files.
     (directory / "00000000000000ff-0000000000000009.tmp").write_bytes(b"half")
     assert SnapshotSpool(directory).latest() is None
     assert list(directory.iterdir()) == []
@@ -212,7 +229,8 @@ def test_another_snapshot_replaces_the_one_under_way(
     receiving.close()
     state.write([(b"more", b"x")], ())
     with closing(state.view()) as view:
-        other = spool.create(view, META)  # the same index, but other bytes
+        # The other snapshot has the same index, but other bytes.
+        other = spool.create(view, META)
     receiving = incoming(receiver, other)
     assert receiving.offset == 0
     assert [path.name for path in (receiver / "incoming").iterdir()] == [f"{other.snapshot_id.decode()}.part"]
@@ -237,7 +255,8 @@ def test_a_bad_chunk_is_refused_and_the_next_goes_on(file: SnapshotFile, receive
             receiving.write(offset, data, checksum)
         assert caught.value.expected_offset == receiving.offset == CHUNK_BYTES
     again = file.read(0, 1000)
-    receiving.write(again.offset, again.data, again.crc32c)  # a repeated chunk is skipped
+    # A repeated chunk is skipped.
+    receiving.write(again.offset, again.data, again.crc32c)
     assert receiving.offset == CHUNK_BYTES
     send(file, receiving)
     receiving.finish()
@@ -261,7 +280,8 @@ def test_a_snapshot_that_went_bad_on_the_disk_is_refused(file: SnapshotFile, rec
     with pytest.raises(SnapshotFailed):
         receiving.finish()
     assert sorted(path.name for path in receiver.iterdir()) == ["incoming", "state-1"]
-    again = incoming(receiver, file)  # from the start
+    # The damaged file is gone, so the next transfer starts from the beginning.
+    again = incoming(receiver, file)
     assert again.offset == 0
     send(file, again)
     again.finish()
@@ -352,6 +372,7 @@ def test_reads_outside_the_file_are_refused(file: SnapshotFile) -> None:
 def test_a_full_disk_ends_the_transfer_and_not_the_node(
     file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """`SnapshotFailed` only ends the transfer, whereas `SyncFailed` in the tests below stops the node."""
     receiving = incoming(receiver, file)
 
     def full(*_: object) -> int:
@@ -364,13 +385,13 @@ def test_a_full_disk_ends_the_transfer_and_not_the_node(
 
 
 def test_a_full_disk_leaves_no_half_spool(state: StateStore, spool: SnapshotSpool, file: SnapshotFile) -> None:
-    class Full:
+    class ViewOnFullDisk:
         def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
             yield b"a", b"b"
             raise OSError(28, "No space left on device")
 
     with pytest.raises(SnapshotFailed, match="No space left"):
-        spool.create(Full(), SnapshotMeta(500, 9, META.conf))
+        spool.create(ViewOnFullDisk(), SnapshotMeta(500, 9, META.conf))
     assert spool.latest() is file
     assert list(file.path.parent.iterdir()) == [file.path]
 
@@ -389,8 +410,7 @@ def test_a_failing_disk_stops_the_node(file: SnapshotFile, receiver: Path, monke
 def test_the_switch_to_an_installed_state_is_atomic(
     tmp_path: Path, file: SnapshotFile, content: dict[bytes, bytes]
 ) -> None:
-    """If it is killed before `LogStore.install` returns, the node has its old log and state, and afterwards the new
-    ones."""
+    """A node killed before `LogStore.install` has its old log and state, and one killed after it the new ones."""
     data_dir = tmp_path / "node"
     log = new_log(data_dir)
     StateStore.open(data_dir / log.state_name, create=True).close()
@@ -403,13 +423,16 @@ def test_the_switch_to_an_installed_state_is_atomic(
     log.close()
 
     log = open_log(before)
-    assert (log.state_name, log.last_index()) == ("state-1", 0)
+    assert log.state_name == "state-1"
+    assert log.last_index() == 0
     assert remove_leftovers(before, log.state_name) == ["state-2"]
     assert pairs_in(before / log.state_name) == {}
     log.close()
 
     log = open_log(after)
-    assert (log.state_name, log.first_index(), log.snapshot()) == ("state-2", META.index + 1, META)
+    assert log.state_name == "state-2"
+    assert log.first_index() == META.index + 1
+    assert log.snapshot() == META
     assert remove_leftovers(after, log.state_name) == ["state-1"]
     assert pairs_in(after / log.state_name) == content
     log.close()
@@ -425,7 +448,8 @@ def test_a_receiver_killed_while_building_builds_again(
     half = killed / "state-2.tmp"
     StateStore.open(half, create=True).close()
     again = incoming(killed, file)
-    assert again.offset == file.size  # nothing is sent again
+    # Nothing is sent again.
+    assert again.offset == file.size
     name = again.finish()
     assert pairs_in(killed / name) == content
     assert remove_leftovers(killed, name) == ["state-1", "state-2.tmp"]
@@ -434,7 +458,7 @@ def test_a_receiver_killed_while_building_builds_again(
 def test_the_file_gives_its_room_to_the_state(
     tmp_path: Path, file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So both together never take much more space than one."""
+    """The received file shrinks while the state is built, so both together never take much more space than one."""
     monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
     receiving = incoming(receiver, file)
     send(file, receiving)
@@ -454,6 +478,7 @@ def test_the_file_gives_its_room_to_the_state(
 def test_a_receiver_killed_while_building_gets_the_lost_part_again(
     tmp_path: Path, file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch, content: dict[bytes, bytes]
 ) -> None:
+    """Images are taken while the file's space is freed. From each, the transfer resumes and gives the whole state."""
     monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
     receiving = incoming(receiver, file)
     send(file, receiving)
@@ -475,7 +500,7 @@ def test_a_receiver_killed_while_building_gets_the_lost_part_again(
 
 
 def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A power cut leaves of each of LevelDB's logs only what was synced."""
+    """Each of LevelDB's write-ahead files is cut to its synced length, as by a power cut. The state is still whole."""
     synced: dict[int, int] = {}
 
     def record(descriptor: int) -> None:
@@ -486,7 +511,8 @@ def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypa
     chunk = file.read(0, file.size)
     incoming.write(0, chunk.data, chunk.crc32c)
     monkeypatch.setattr(os, "fsync", record)
-    monkeypatch.setattr(received_file, "BUILD_OPTIONS", STATE_OPTIONS)  # so that nothing reaches a table
+    # With the larger memtable of these options, nothing reaches a table.
+    monkeypatch.setattr(received_file, "BUILD_OPTIONS", STATE_OPTIONS)
     directory = tmp_path / "receiver" / incoming.finish()
     assert directory.parent.stat().st_ino in synced
     for log in directory.glob("*.log"):

@@ -1,4 +1,8 @@
-"""Large files are deleted in steps, and only when nobody can read them any more."""
+"""Large files are deleted in steps, and only when nobody can read them any more.
+
+Once a removed snapshot file is closed, a thread truncates it by `SHRINK_BYTES` at a time, down to the last step. A
+spool removes its snapshot when it creates the next, and dropping a `SnapshotFile` closes it.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ SIZE = 3 * SHRINK_BYTES
 
 
 def create(spool: SnapshotSpool, index: int) -> SnapshotFile:
+    """Create a snapshot file of `SIZE` arbitrary bytes."""
     return spool.create_with(
         SnapshotMeta(index, 1, ConfState((1,))), lambda path: (path.write_bytes(b"x" * SIZE), bytes(32))
     )

@@ -1,4 +1,9 @@
-"""Copies of an open state: each has the records of the moment at which it was started, whatever happens meanwhile."""
+"""Copies of an open state: each has the records of the moment at which it was started, whatever happens meanwhile.
+
+`StateCopy` notes the lengths of LevelDB's manifest and write-ahead files, and keeps the current tables on disk. The
+noted `version` also has the number of tables in each level, which shows how many of the manifest's edits LevelDB had
+applied. `opened_copy` later links those tables and opens the copy. It verifies the moment by one record, here `MARK`.
+"""
 
 from __future__ import annotations
 
@@ -24,15 +29,17 @@ MARK = b"mark"
 
 
 def change(store: StateStore, content: dict[bytes, bytes], random: Random, count: int) -> None:
-    """Some writes, each of which changes the marked record."""
+    """Make `count` random writes to the store and to `content`. Each also changes the record `MARK`."""
     for _ in range(count):
-        key, value = b"%04d" % random.randrange(3000), random.randbytes(500)
+        key = b"%04d" % random.randrange(3000)
+        value = random.randbytes(500)
         mark = random.randbytes(8)
         store.write([(key, value), (MARK, mark)], ())
         content |= {key: value, MARK: mark}
 
 
 def read(copy: StateCopy, mark: bytes) -> dict[bytes, bytes]:
+    """Open the copy, in which `MARK` must have the value `mark`, and return its records."""
     with opened_copy(copy.directory, copy.source, copy.content, (MARK, mark)) as state:
         return dict(state.iterate(b"", None))
 
@@ -41,7 +48,8 @@ def read(copy: StateCopy, mark: bytes) -> dict[bytes, bytes]:
 def test_a_copy_has_the_records_of_its_beginning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Meanwhile, LevelDB turns logs into tables, merges tables, and is told to merge all of them."""
     monkeypatch.setattr(state_store, "STATE_OPTIONS", SMALL)
-    random, content = Random(1), dict[bytes, bytes]()
+    random = Random(1)
+    content = dict[bytes, bytes]()
     ended = threading.Event()
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
 
@@ -68,6 +76,7 @@ def test_a_copy_has_the_records_of_its_beginning(tmp_path: Path, monkeypatch: py
 
 
 def test_later_tables_are_not_mistaken_for_as_many_earlier_ones(tmp_path: Path) -> None:
+    """A later compaction gives the same number of tables in each level. The copy has the earlier table."""
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
         for mark in (b"0", b"1"):
             store.write([(MARK, mark)], ())
@@ -78,15 +87,20 @@ def test_later_tables_are_not_mistaken_for_as_many_earlier_ones(tmp_path: Path) 
             with closing(store.hold_tables()) as later:
                 assert later.version.table_counts == copy.content.version.table_counts
             assert read(copy, b"1") == {MARK: b"1"}
-        assert len(list(store.path.glob("*.ldb"))) == 1, "the replaced table is removed with the copy"
+        # The replaced table is removed when the copy is closed.
+        assert len(list(store.path.glob("*.ldb"))) == 1
 
 
 def test_an_edit_that_is_written_but_not_applied_yet_is_left_out(tmp_path: Path) -> None:
-    """Its tables are not held, so LevelDB may remove them before the copy is opened."""
+    """The copy is given a manifest with one more edit than its counts of tables show, and must ignore that edit.
+
+    The edit's table is not held for the copy, so LevelDB may remove it before the copy is opened, as it does here.
+    """
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
         store.write([(MARK, b"1")], ())
         with closing(StateCopy(store, tmp_path / "copy")) as copy:
-            store.compact_prefixes([b"\xff"])  # only flushes the memtable
+            # Compacting an empty range only flushes the memtable.
+            store.compact_prefixes([b"\xff"])
             with closing(store.hold_tables()) as later:
                 ahead = later.version._replace(table_counts=copy.content.version.table_counts)
                 assert ahead != later.version
@@ -100,7 +114,8 @@ def test_closing_a_copy_flushes_nothing_unless_tables_were_replaced(tmp_path: Pa
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
         store.write([(MARK, b"1")], ())
         with closing(StateCopy(store, tmp_path / "copy")):
-            store.compact_prefixes([b"\xff"])  # only flushes the memtable
+            # Compacting an empty range only flushes the memtable.
+            store.compact_prefixes([b"\xff"])
             store.write([(MARK, b"2")], ())
             files = set(store.path.iterdir())
         assert set(store.path.iterdir()) == files
@@ -136,6 +151,8 @@ def test_a_copy_of_another_moment_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_file_system_without_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The copy fails as soon as it is started, and not only when another process opens it."""
+
     def link(*_: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
