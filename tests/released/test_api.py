@@ -1,4 +1,9 @@
-"""Programs and scripts that were written for any release still find everything that they use."""
+"""Programs and scripts that were written for any release still find everything that they use.
+
+The fixtures `version` and `release` give each released version and its unpacked code, and `TODAY` is this checkout.
+`surface_of` describes a version. Its `offers` has one sentence for each name, option, variable and protobuf field, and
+its `demands` has the required parameters of each command. The library griffe compares the signatures of the Python API.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,7 @@ def test_no_command_demands_more(release: Release) -> None:
 
 @functools.cache
 def load(directory: Path) -> griffe.Module:
+    """Parse the public packages of the raftkv in `directory` with griffe, without importing them."""
     with tempfile.TemporaryDirectory() as scratch:
         (Path(scratch) / "raftkv").mkdir()
         for name in SOURCES:
@@ -92,6 +98,7 @@ def as_module(package: griffe.Module, names: list[str]) -> griffe.Module:
 
 
 def describe(breakage: griffe.Breakage) -> str:
+    """Word a breaking change as the entries of `ACCEPTED` are worded."""
     parameter = next(
         (each for each in (breakage.old_value, breakage.new_value) if isinstance(each, griffe.Parameter)), None
     )

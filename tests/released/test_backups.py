@@ -1,4 +1,8 @@
-"""A released command saves a backup of today's node in raftkv's own format."""
+"""A released command saves a backup of today's node in raftkv's own format.
+
+The test runs for each released `version`. `release.run` runs Python with that version's code, and fails unless the
+process succeeds.
+"""
 
 from __future__ import annotations
 
@@ -20,5 +24,6 @@ def test_a_released_command_restores_what_it_has_saved(version: str, release: Re
         release.run(*snapshot, "save", file, "--endpoints", cluster.endpoints[0])
     assert file.read_bytes().startswith(b"rkvSNAP1")
     if version == FIRST:
-        return  # it cannot read a membership in which stores are recorded
+        # The first release cannot read a membership that records the ids of data directories.
+        return
     release.run(*snapshot, "restore", file, "--name=a", f"--data-dir={tmp_path}/a", "--initial-cluster=a=127.0.0.1:1")

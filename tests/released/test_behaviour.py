@@ -1,7 +1,9 @@
 """Each release's own examples, and its tests that use only the public API, pass with this checkout.
 
-selection.py chooses the tests. One that is the same in this checkout or in an earlier release runs only there. Those
-with the mark `system` are left out, because they take too long. expected_failures.toml lists what must fail, and why.
+The tests run for each released `version`, whose files `extract` takes from git. `Suite` gives a *verdict* on each test
+of a release: why it is `left_out` (or "" if it is chosen), whether one node suffices, and a `fingerprint` of its code.
+A test or example that is the same in this checkout or in an earlier release runs only there. Tests with the mark
+`system` are left out, because they take too long. expected_failures.toml lists what must fail, and with which text.
 """
 
 from __future__ import annotations
@@ -130,6 +132,7 @@ def test_the_tests_of_a_release_pass(
     verdicts_of: Callable[[str | None], dict[str, Verdict]],
     tmp_path: Path,
 ) -> None:
+    """The chosen tests run in a pytest of their own. Exactly the listed ones fail, and enough are chosen and pass."""
     chosen_min, passed_min = MINIMUM.get(version, MINIMUM_OF_LATER_RELEASES)
     verdicts = verdicts_of(version)
     chosen = {test: verdict for test, verdict in verdicts.items() if not verdict.left_out}
@@ -166,6 +169,9 @@ def examples_in(folder: Path) -> dict[str, tuple[str, str]]:
 
 
 def test_the_examples_of_a_release_work(version: str, files_of: Callable[[str], Path]) -> None:
+    """Each example that has changed since its release exits cleanly on today's node, with the last line that it had
+    then.
+    """
     folder = files_of(version)
     examples = examples_in(folder)
     assert len(examples) >= 10

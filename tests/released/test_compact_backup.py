@@ -1,4 +1,8 @@
-"""A backup without history restores like any other, today and with 0.5.0, which predates such backups."""
+"""A backup without history restores like any other, today and with 0.5.0, which predates such backups.
+
+`Nodes` runs real node processes with its `command`, and `running` starts one and yields a client. `unpack_once` returns
+a release, whose `run` runs Python with that release's code.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory):
-    """The backup that the shipped unit saves of 3 MB of history, with the keys and a lease."""
+    """Write 3 MB of history, and save a backup with the shipped script and the options of its systemd unit.
+
+    Return the backup, the live keys (key/1, key/2 and leased, all with small values), and the id of the lease.
+    """
     directory = tmp_path_factory.mktemp("backups")
     unit = (places.FOLDER / "raftkv-backup.service").read_text()
     options = unit.partition("${BACKUPS_KEPT}")[2].partition("\n")[0].split()
@@ -32,7 +39,8 @@ def saved(tmp_path_factory):
             RAFTKV_ENDPOINTS=nodes.client["n1"], PATH=f"{sysconfig.get_path('scripts')}:/usr/bin:/bin"
         )
         subprocess.run(["sh", places.FOLDER / "raftkv-backup", directory, "1", *options], env=variables, check=True)
-        assert len(client.get("key/0", revision=2).value) == 100_000  # the cluster keeps its history
+        # The cluster itself keeps its history.
+        assert len(client.get("key/0", revision=2).value) == 100_000
         items = client.range("", prefix=True).items
     (backup,) = directory.iterdir()
     return backup, items, lease.id

@@ -1,4 +1,8 @@
-"""Nodes of every affected release agree that a change to the empty password leaves no valid one."""
+"""Nodes of every affected release agree that a change to the empty password leaves no valid one.
+
+The cluster has one real node of this checkout (`NODE`) and one of each affected release. `http` returns the status and
+the body of a request to a node's JSON gateway.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +23,16 @@ AFFECTED = ("0.2.0", "0.3.0", "0.4.0", "0.5.0")
 
 
 def test_no_node_of_a_mixed_cluster_accepts_it(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """After today's node has set an empty password, no node accepts that one or the old one. A later change works."""
+
     def statuses(password: str) -> set[int]:
         return {http(each, "/v3/auth/authenticate", {"name": "ann", "password": password})[0] for each in endpoints}
 
     def add_root() -> bool:
         try:
             root.auth.add_user("root", "secret")
-        except InvalidRequest:  # until the leader has heard from every member
+        # Users are refused until the leader has heard from every member.
+        except InvalidRequest:
             return False
         return True
 

@@ -1,4 +1,7 @@
-"""A lease that is granted as never renewed, in a cluster that also has members of 0.5.0, which predates such leases."""
+"""A lease that is granted as never renewed works in a cluster with members of 0.5.0, which predates such leases.
+
+`Nodes` runs real node processes. n1 runs this checkout (`NODE`), and n2 and n3 run the release.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ TTL_S = 12
 
 @pytest.mark.parametrize("leaders", [("n1", "n2", "n3"), ("n2", "n1", "n2")], ids=["today first", "release first"])
 def test_it_never_ends_early_whoever_leads(leaders, tmp_path, tmp_path_factory):
-    """n1 runs today's version. One lease is renewed after all, under the second leader."""
+    """Two such leases live through three `leaders`, and one of them is renewed after all, under the second.
+
+    Neither key disappears before a whole TTL has passed since its grant or its renewal.
+    """
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
             nodes.command = NODE if name == "n1" else unpack_once("0.5.0", tmp_path_factory).command
@@ -31,10 +37,12 @@ def test_it_never_ends_early_whoever_leads(leaders, tmp_path, tmp_path_factory):
                 promised[key] = time.monotonic() + TTL_S
                 leases[key] = client.grant_lease(TTL_S, never_renewed=True).id
                 client.put(key, "v", lease=leases[key])
+            # Each leader lets the leases run down for a while before it hands over.
             until(lambda: client.lease_info(leases["renewed"]).remaining_s < TTL_S - 1)
             admin.cluster.move_leader(leaders[1])
             until(lambda: client.lease_info(leases["renewed"]).remaining_s < TTL_S - 2)
             promised["renewed"] = time.monotonic() + TTL_S
+            # This renews the lease once, and then stops renewing it.
             client.keep_alive(leases["renewed"]).grant().let_run_out()
             admin.cluster.move_leader(leaders[2])
             for key in leases:

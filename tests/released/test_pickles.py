@@ -1,4 +1,9 @@
-"""What a release has pickled loads in this checkout, with nothing missing."""
+"""What a release has pickled loads in this checkout, with nothing missing.
+
+The test runs for each released `version`. With that version's code, the program `pickles.py` pickles an example of each
+public class, and prints the pickles with the names of their `fields`. Each field of a dataclass holds its own name,
+which reveals a changed order. `pickles.example` builds today's example of a class.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 
 def is_promised(version: str, name: str) -> bool:
-    """The exceptions are those of docs/operate/compatibility.md."""
+    """Return whether docs/operate/compatibility.md promises that this version's pickles of the class still load."""
     if version in ("0.1.0", "0.2.0", "0.3.0") and ".recipes." in name:
         return "client" not in inspect.signature(pkgutil.resolve_name(name).__init__).parameters
     return version != "0.1.0"
@@ -40,6 +45,7 @@ def missing(loaded: object, new: object, path: str, seen: set[int]) -> Iterator[
 
 
 def problems(name: str, old: dict) -> Iterator[str]:
+    """Yield what goes wrong when today's code loads the old pickle of a class."""
     try:
         loaded = pickle.loads(bytes.fromhex(old["pickle"]))
     except Exception as error:  # noqa: BLE001 - report all classes at once

@@ -1,4 +1,9 @@
-"""Replicas of the last release and of today's code reach the same state from the same log, as a mixed cluster must."""
+"""Replicas of the last release and of today's code reach the same state from the same log, as a mixed cluster must.
+
+The logs begin with the users, leases and sessions that `restricted` creates, and go on with random commands. The
+program `replay.py` applies them with either version's code. For each entry, it prints one line with the rolling hash, a
+digest of the whole store, and the results.
+"""
 
 import pickle
 from pathlib import Path
@@ -19,6 +24,10 @@ REFUSALS = "PERMISSION_DENIED INVALID_AUTH_TOKEN USER_NAME_EMPTY SESSION_EXPIRED
 
 
 def any_command(choose, kv):
+    """Return a random command: an alarm, a transaction under rights and quotas, a lock's request, or any other.
+
+    Most are made as some user, and a few are cut off.
+    """
     machine, ops = kv.machine, Ops(choose)
     ops.keys, ops.revision = KEYS, machine.revision
     if choose.chance(20 if machine.alarms else 2):
@@ -27,7 +36,8 @@ def any_command(choose, kv):
     if machine.sessions and choose.chance(35):
         return restricted_command(choose, kv)
     request = ops.any_request(kv.term, list(machine.sessions))
-    if type(request) not in KINDS or choose.chance(10):  # a read is not a command
+    # A read is not a command, so a request for a lock takes its place.
+    if type(request) not in KINDS or choose.chance(10):
         request = join_txn(choose.pick((b"d/x", b"d/y")), choose.pick(LEASES), b"owner", if_free=choose.chance(50))
     if choose.chance(90 if machine.auth.enabled else 20):
         user = choose.pick(list(machine.auth.users.values()))
@@ -37,6 +47,7 @@ def any_command(choose, kv):
 
 
 def random_log(seed):
+    """Return the encoded entries of a random log. In every third log, authentication is turned off at first."""
     choose, kv = Chooser(seed), restricted()
     if seed % 3 == 0:
         kv.apply(change(disable={}))
@@ -56,4 +67,5 @@ def test_the_same_hashes_records_and_results_with_users_sessions_and_quotas(logs
     theirs, ours = (version.run(program, file) for version in (unpack_once(LAST, tmp_path_factory), TODAY))
     for their_entry, our_entry in zip(theirs.splitlines(), ours.splitlines(), strict=True):
         assert our_entry == their_entry
+    # The logs have provoked each of these refusals, so the versions agree on those too.
     assert not [code for code in REFUSALS.split() if code not in ours]

@@ -1,4 +1,9 @@
-"""The rules that choose a release's tests, on a small suite."""
+"""Tests the rules that choose which of a release's tests are run against this checkout, on a small suite.
+
+A test is chosen if it and all that it uses (helpers, fixtures and programs in strings) need only the public API and a
+shared cluster. Its verdict has the reason why it is `left_out`, or "", and a `fingerprint` by which equal tests of two
+versions are recognized.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ TEST = "def test_it(raftkv_client):\n    write(raftkv_client)\n"
 
 
 def suite(folder, test, kit=KIT):
+    """Write a suite with one test file, a module of helpers and a conftest. Only `Client` and `Put` count as public."""
     (folder / "tests").mkdir(parents=True)
     for name, text in {"kit": kit, "conftest": CONFTEST, "test_a": HEAD + test}.items():
         (folder / "tests" / f"{name}.py").write_text(text)
@@ -57,12 +63,16 @@ def verdict(*arguments):
     ],
 )
 def test_a_test_is_judged_with_what_it_uses(tmp_path, fixtures, body, reason):
+    """A test with these `fixtures` and this `body` is left out for `reason`, or is chosen if the reason is empty."""
     left_out = verdict(tmp_path, f"def test_it({fixtures}):\n    {body}\n").left_out
     assert left_out.startswith(reason)
     assert bool(left_out) == bool(reason)
 
 
 def test_only_what_a_test_does_makes_it_another_one(tmp_path):
+    """Marks, annotations, docstrings and unused helpers leave the fingerprint alone. A change to a used helper does
+    not.
+    """
     reworded = '@pytest.mark.slow\ndef test_it(raftkv_client: object):\n    """Why."""\n    write(raftkv_client)\n'
     original = verdict(tmp_path / "a", TEST).fingerprint
     assert verdict(tmp_path / "b", reworded, KIT.replace("context.of", "context.at")).fingerprint == original
@@ -70,6 +80,7 @@ def test_only_what_a_test_does_makes_it_another_one(tmp_path):
 
 
 def test_files_load_without_their_private_parts(tmp_path):
+    """Private imports and the functions that use them are removed. A public name is imported from `raftkv` itself."""
     suite(tmp_path, TEST).remove_private_parts()
     kit, test = ((tmp_path / "tests" / name).read_text() for name in ("kit.py", "test_a.py"))
     assert kit.strip() == 'def write(client):\n    client.put("k", "v")'

@@ -1,4 +1,8 @@
-"""Each node of a mixed cluster is shown with its own version, not with that of the program that asks."""
+"""Each node of a mixed cluster is shown with its own version, not with that of the program that asks.
+
+The nodes are real processes. `unpack_once(version).command` runs a release's node, and `NODE_COMMAND` that of this
+checkout. `RENUMBERED` is this checkout under another version number.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,8 @@ def test_status_metrics_and_the_dashboard_follow_an_upgrade(
         cluster.restart("n2", command=unpack_once("0.3.0", tmp_path_factory).command)
         cluster.restart("n3", command=NODE_COMMAND)
         with serving(Terminal(tmp_path, RAFTKV_ENDPOINTS=endpoints), "dashboard", "--no-open") as url:
-            # 0.2.0 does not tell its version, and 0.3.0 calls itself 0.1.0.
+            # 0.2.0 does not report its version, so it is shown by its etcd API. 0.3.0 calls itself 0.1.0 in its
+            # metrics, but `status` and the dashboard recognize it.
             assert_shown("etcd API 3.6.0", "raftkv 0.3.0", f"raftkv {raftkv.__version__}")
             cluster.restart("n1", command=(sys.executable, "-c", RENUMBERED, "node"))
             assert_shown("raftkv 9.8.7", "raftkv 0.3.0", f"raftkv {raftkv.__version__}")

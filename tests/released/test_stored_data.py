@@ -1,4 +1,9 @@
-"""Data directories, backups, and the records of recipes and adapters that a release has written open whole today."""
+"""Data directories, backups, and the records of recipes and adapters that a release has written open whole today.
+
+`version` and `release` are each released version and its code, and `release.run` runs a program with that code. `Nodes`
+runs real node processes with its `command`, where `NODE` is today's. Three programs beside this file do the storing.
+Their functions are also called here, with today's code, and the docstrings below say what the release has stored.
+"""
 
 from __future__ import annotations
 
@@ -50,16 +55,20 @@ def write(nodes: Nodes, version: str, release: Release, backup: Path) -> dict[st
     start(nodes, release.command)
     release.run(program.__file__, version, "prepare", ",".join(nodes.endpoints))
     starts_from_copies = ROLLBACK_LEVEL in VERSIONS[version]["formats"].get("feature_levels", ())
-    if starts_from_copies:  # which leads to state format 4
+    # A start from copied directories makes the revision jump, which leads to state format 4.
+    if starts_from_copies:
         stop(nodes)
         for name in nodes.names:
             shutil.copytree((nodes.directory / name).rename(nodes.directory / f"{name}.old"), nodes.directory / name)
         start(nodes, release.command)
     for endpoint in nodes.endpoints:
         with Client(endpoint, timeout=60) as client:
-            client.put("prepared", endpoint)  # copies take no write before they are on record
-            client.get("prepared")  # answered once this node has caught up
-    nodes.kill("n3")  # so today's code must apply the remaining entries, as the release has encoded them
+            # Copied nodes take no write before the cluster has recorded them.
+            client.put("prepared", endpoint)
+            # The read is answered once this node has caught up.
+            client.get("prepared")
+    # n3 misses the remaining entries, so today's code must apply them as the release has encoded them.
+    nodes.kill("n3")
     stored = json.loads(release.run(program.__file__, version, "store", ",".join(nodes.endpoints[:2]), backup))
     stop(nodes)
     assert (stored["compacted"] > JUMP_SIZE) == starts_from_copies
@@ -68,6 +77,7 @@ def write(nodes: Nodes, version: str, release: Release, backup: Path) -> dict[st
 
 
 def check_history(client: Client, stored: dict[str, Any]) -> None:
+    """The key `changed` got the value "first" at the compact revision, and then "second" and "third"."""
     compacted = stored["compacted"]
     assert program.everything(client, compacted) == stored["earlier"]
     with pytest.raises(Compacted):
@@ -78,7 +88,12 @@ def check_history(client: Client, stored: dict[str, Any]) -> None:
 
 
 def check_recipes(client: Client) -> None:
-    """Carry on with each recipe where the release has left off."""
+    """Carry on with each recipe where the release has left off.
+
+    The release has queued the jobs "first" and "second", and the alerts "urgent" (priority 1) and "later" (9). It has
+    counted 41 visits, closed the barrier, and used the semaphore with 3 permits. It died while it held the lock, the
+    registration, and a lease with the key `leased`.
+    """
     jobs, alerts = recipes.Queue(client, "jobs"), recipes.PriorityQueue(client, "alerts")
     jobs.put("third")
     alerts.put("soon", priority=5)
@@ -101,6 +116,12 @@ def check_recipes(client: Client) -> None:
 
 
 def check_services(client: Client, endpoints: Sequence[str]) -> None:
+    """Carry on with the recipes, quotas and users that releases have had since 0.2.0.
+
+    The release has logged the amounts 100, -30 and 5, with a snapshot of 70 after the second. Its functions returned
+    "old": for the payment r1, for both steps of the saga `finished`, and for the first step of `stuck`. It has used up
+    the rate limit and the quota of `limited/`, let ada read `filler/`, and turned authentication on.
+    """
     log = recipes.EventLog(client, "account")
     assert log.append({"amount": 1}, expected_version=3) == 4
     assert [event.data["amount"] for event in log.read()] == [100, -30, 5, 1]
@@ -140,7 +161,9 @@ def check_use(client: Client, endpoints: Sequence[str], version: str) -> None:
 
 
 def check_scrub(nodes: Nodes) -> None:
-    """Entries that different versions have written pass the check, and are equal."""
+    """Wait until the background check of the state gives the same digest on all nodes, and check that none found
+    damage.
+    """
 
     def last_passes() -> set[tuple[int, str] | None]:
         passes = [facts(nodes, name, "scrub_finished") for name in nodes.names]
@@ -151,6 +174,10 @@ def check_scrub(nodes: Nodes) -> None:
 
 
 def test_what_a_release_has_stored_opens_whole(version: str, release: Release, tmp_path: Path) -> None:
+    """Today's nodes start on the release's directories, and the release then starts on them again.
+
+    Only 0.1.0 refuses that downgrade. Finally, today's code restores the release's backup.
+    """
     with Nodes(tmp_path, 3) as nodes:
         stored = write(nodes, version, release, tmp_path / "backup")
 
@@ -206,7 +233,10 @@ def upgraded(release_with_adapters: Release, tmp_path_factory: pytest.TempPathFa
 
 
 def test_jobs_read_as_they_did(upgraded: tuple[Client, Any]) -> None:
-    """Each of these is left as it is by the other tests."""
+    """The release has paused `report` after a success and a failure, and `indexer` has failed once.
+
+    Histories list the newest run first. The other tests do not change these two jobs.
+    """
     client, seen = upgraded
     assert {name: program_with_adapters.describe(client, name) for name in seen["jobs"]} == seen["jobs"]
     assert [(job["paused"], [run[0] for run in job["history"]]) for job in seen["jobs"].values()] == [
@@ -216,6 +246,7 @@ def test_jobs_read_as_they_did(upgraded: tuple[Client, Any]) -> None:
 
 
 def test_a_scheduled_task_continues_after_its_last_time(upgraded: tuple[Client, Any]) -> None:
+    """Both versions run the task `ticks` every second. No time is repeated, and the history has runs of both."""
     client, seen = upgraded
     times: list[datetime] = []
     program_with_adapters.run_ticks(client, times)
@@ -225,6 +256,7 @@ def test_a_scheduled_task_continues_after_its_last_time(upgraded: tuple[Client, 
 
 
 def test_a_job_group_has_its_states_controls_and_histories(upgraded: tuple[Client, Any]) -> None:
+    """The release has given the job a/b the state "old" and a failed run, and has paused it and requested a run."""
     client, _ = upgraded
     with program_with_adapters.leading_group(client) as group:
         state = until(group.states)["a/b"]
@@ -237,6 +269,9 @@ def test_a_job_group_has_its_states_controls_and_histories(upgraded: tuple[Clien
 
 
 def test_celery_beat_continues_from_its_last_runs(upgraded: tuple[Client, Any]) -> None:
+    """The release has run `hourly` once on request. A second request adds to that history, and keeps the schedule's
+    record.
+    """
     client, seen = upgraded
     with program_with_adapters.beat(client) as scheduler:
         recipes.Jobs(client).run_now("beat/hourly")
@@ -245,6 +280,7 @@ def test_celery_beat_continues_from_its_last_runs(upgraded: tuple[Client, Any]) 
 
 
 def test_apscheduler_has_its_jobs_and_runs_them(upgraded: tuple[Client, Any]) -> None:
+    """The release has stored three jobs and run `hourly` once. Today's scheduler sees them, and runs it again."""
     client, seen = upgraded
     with program_with_adapters.apscheduler(client) as scheduler:
         assert program_with_adapters.jobs_of(scheduler) == seen["apscheduler"]
@@ -256,6 +292,11 @@ def test_apscheduler_has_its_jobs_and_runs_them(upgraded: tuple[Client, Any]) ->
 
 
 async def test_the_middleware_answers_retries_of_old_requests(upgraded: tuple[Client, Any]) -> None:
+    """The release's application answered "old" to the idempotency keys "anonymous", "of ada" and "large".
+
+    Retries get those answers, but another user's request is new. Another body is refused with 422, and the large
+    response, which was too big to store, gives 410.
+    """
     client, _ = upgraded
     old = [201, {"x-version": "old", "idempotent-replayed": "true"}, b"old \xff"]
     async with program_with_adapters.shop(client.endpoints, "new") as post:
@@ -267,6 +308,7 @@ async def test_the_middleware_answers_retries_of_old_requests(upgraded: tuple[Cl
 
 
 def test_a_lock_of_etcd3_is_still_held(upgraded: tuple[Client, Any]) -> None:
+    """The release died while it held the lock. Only an object with the holder's uuid can release it."""
     client, seen = upgraded
     with etcd3.client(*client.endpoints[0].split(":")) as etcd:
         lock, holder = etcd.lock("held"), etcd.lock("held")
@@ -279,6 +321,11 @@ def test_a_lock_of_etcd3_is_still_held(upgraded: tuple[Client, Any]) -> None:
 @pytest.mark.full
 @pytest.mark.system
 def test_torchrun_and_its_store_mix_versions(release_with_adapters: Release, tmp_path: Path) -> None:
+    """The step `store` appends its text to a key, adds 1 to a counter, and prints both and the number of keys.
+
+    The step `agent` meets one other agent, and prints its rank, the world size, the master's address and both ranks.
+    """
+
     def run(release: Release, *arguments: str) -> Any:
         python = installed("torch") / "bin/python"
         return json.loads(release.run(program_with_torch.__file__, *nodes.endpoints, *arguments, python=python))

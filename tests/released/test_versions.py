@@ -1,4 +1,9 @@
-"""docs/releases.toml agrees with the code, the changelog and the manual, and a new format needs a new version."""
+"""docs/releases.toml agrees with the code, the changelog and the manual, and a new format needs a new version.
+
+`VERSIONS` is that file's content: the commit and the stored formats of each version, oldest first. `RELEASED` lists the
+versions that have a commit. The program `formats.py` reports the formats that a version's code really has, and the
+version number that it `prints`. The fixtures `version` and `release` give each released version and its code.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The table of the benchmark `etcd` is fair to etcd, and is the one in the manual."""
+"""The table of the benchmark `etcd` is fair to etcd, and is the one in the manual.
+
+`SHAPES` holds the workloads, one for each row, with the clients that drive each system. A row's columns are the
+workload, the clients, raftkv's and etcd's rate (the `figure`), and three ratios of raftkv to etcd: of the rates, of the
+nodes' CPU time (`cpu_us`) and of the clients' CPU time (`client_us`).
+"""
 
 import json
 import re
@@ -27,7 +32,7 @@ def test_a_row_has_the_fastest_client_of_etcd() -> None:
 
 
 def test_the_rate_of_contenders_is_that_of_their_lock() -> None:
-    """Each holds the lock once, for a second."""
+    """Four processes hold the lock for a second each. That is one operation a second, not the sum of their rates."""
     results = [{"figure": 1 / finished_s, "operations": 1, "client_s": 0} for finished_s in (1, 2, 3, 4)]
     assert python_round([SimpleNamespace(call=lambda *_, each=each: each) for each in results])["figure"] == 1
 
@@ -46,7 +51,10 @@ def test_the_ratios_agree_with_the_figures() -> None:
 
 
 def test_all_figures_are_of_one_version() -> None:
-    """The failover of five nodes is a separate run, whose section names its own version."""
+    """The manual names only the version that growth.json has measured.
+
+    The failover of five nodes is a separate run, whose section names its own version.
+    """
     axes = json.loads((ROOT / "bench" / "growth.json").read_text()).values()
     [version] = {axis["measured"]["raftkv"] for axis in axes}
     others = re.sub(r"(?s)### Failover with five nodes.*?\n## ", "", RESULTS)
@@ -63,6 +71,7 @@ def test_the_readme_quotes_the_measured_failover_of_the_cluster_that_it_starts()
 
 
 def test_the_summary_quotes_the_complete_results() -> None:
+    """Each row of the short page on performance repeats a rate or a pause from the tables of the complete results."""
     summary = (ROOT / "docs" / "start" / "performance.md").read_text()
     quoted = re.findall(r"(?m)^\| ([^|]+) \| (\d\S*) \| (\d\S*) \|", summary)
     rates = re.findall(r"(?m)^\| ([^|]+) \| [^|]+ / \S+ \| (\S+) \| (\S+) \|", RESULTS)

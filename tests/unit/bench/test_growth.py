@@ -1,4 +1,8 @@
-"""The runs of the benchmark `growth` add up in one file, and its charts show that file."""
+"""The runs of the benchmark `growth` add up in one file, and its charts show that file.
+
+A run measures both stores along one *axis*, such as the number of keys. `charts` returns an SVG image for each axis, by
+file name. `TITLES` names the measured quantities, and `KEPT` is the file of results in this repository.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ MEASURED = dict.fromkeys(growth_results.SETTINGS, 3)
 
 
 def points(*xs: object) -> list[dict[str, object]]:
+    """Return made-up measurements of both stores at these positions of an axis."""
     return [{"x": x, "store": store, **dict.fromkeys(TITLES, 5)} for x in xs for store in ("raftkv", "etcd")]
 
 
@@ -38,6 +43,7 @@ def test_another_file_is_not_overwritten(tmp_path: Path, content: str) -> None:
 
 
 def test_only_values_far_apart_get_a_log_axis() -> None:
+    """`y_ticks` returns round numbers that enclose the values, and whether their scale is logarithmic."""
     assert y_ticks([70, 130]) == ([0, 50, 100, 150], False)
     assert y_ticks([7, 460]) == ([1, 10, 100, 1000], True)
 

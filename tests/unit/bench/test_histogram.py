@@ -1,4 +1,4 @@
-"""The histogram against exact percentiles."""
+"""Compares the histogram, whose buckets are 1% apart, with the exact percentiles of a list."""
 
 from __future__ import annotations
 
@@ -32,12 +32,14 @@ def test_percentiles_are_at_most_one_percent_too_high(values: list[float]) -> No
 
 @given(SECONDS, st.floats(1e-6, 1), st.integers(0, 1000))
 def test_a_series_counts_like_its_values(shortest_s: float, step_s: float, count: int) -> None:
+    """`add_series` counts evenly spaced durations in one call, with the same result as adding them one by one."""
     histogram = Histogram()
     histogram.add_series(shortest_s, step_s, count)
     assert_describes(histogram, [shortest_s + index * step_s for index in range(count)])
 
 
 def test_the_backlog_of_a_week_takes_little_memory() -> None:
+    """A week has 604,800 s. One duration for each microsecond of it needs fewer than 2,800 buckets."""
     histogram = Histogram()
     histogram.add_series(0, 1e-6, 604_800_000_000)
     assert histogram.percentile_s(50) == pytest.approx(302_400, rel=0.01)

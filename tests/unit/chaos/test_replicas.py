@@ -1,4 +1,10 @@
-"""The comparison of replicas beside compactions, users and members that are down. Real nodes, virtual time."""
+"""Tests the last check of a chaos run, which compares the members' hashes of their keys at one revision.
+
+`compare_replicas` returns a result whose `word` is "holds" if the hashes agree and "untested" if nothing could be
+compared, and whose `checked` is the number of compared members. It leaves out, with a note, a member that is down, lags
+for 30 s or rejects the request. The fixture `virtual` runs real nodes n1, n2 and so on in this process, in virtual
+time.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ from raftkv.client.maintenance import Maintenance
 
 
 async def compare(virtual, members, **login):
-    """Return the result and the notes."""
+    """Compare the members, with one client for each. Return the result and the notes."""
     notes = []
     async with contextlib.AsyncExitStack() as stack:
         clients = {each.name: await stack.enter_async_context(virtual.client(each, **login)) for each in members}
@@ -24,6 +30,7 @@ async def compare(virtual, members, **login):
 
 
 def before_hash_of(monkeypatch, member, act):
+    """Await `act(revision)` before each request for the hash of `member`."""
     hash_kv = Maintenance.hash_kv
 
     async def hooked(self, revision, **options):
@@ -36,34 +43,41 @@ def before_hash_of(monkeypatch, member, act):
 
 @pytest.mark.parametrize("beyond", [0, 1], ids=["up to the revision", "beyond it"])
 async def test_a_compaction_between_two_hashes_is_no_difference(virtual, monkeypatch, beyond):
-    members, compacted = await virtual.start(3), []
+    """The history is compacted after two members have answered, and before the third does. All three still agree."""
+    members = await virtual.start(3)
+    compacted = []
     async with virtual.client(members[2]) as client:
         for value in "abc":
             await client.put("k", value)
 
         async def compact_once(revision):
             if not compacted:
-                await asyncio.sleep(1)  # the others have answered by then
+                # After this second, the other members have answered.
+                await asyncio.sleep(1)
                 await client.put("k", "d")
                 compacted.append(await client.compact(revision + beyond))
 
         before_hash_of(monkeypatch, members[2], compact_once)
         result, notes = await compare(virtual, members)
     assert compacted
-    assert (result.word, result.checked, notes) == ("holds", 3, [])
+    assert result.word == "holds"
+    assert result.checked == 3
+    assert notes == []
 
 
 async def test_a_member_that_is_down_is_left_out(virtual):
     members = await virtual.start(3)
     await members[2].crash()
     result, notes = await compare(virtual, members)
-    assert (result.word, result.checked) == ("holds", 2)
+    assert result.word == "holds"
+    assert result.checked == 2
     assert [note.partition(":")[0] for note in notes] == ["n3 was not compared"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("lag_s", "checked"), [(10, 3), (1000, 2)])
 async def test_a_member_that_lags_is_awaited_or_left_out(virtual, lag_s, checked):
+    """No message reaches one follower for `lag_s` seconds, so it misses a write. The comparison waits for 30 s."""
     members = await virtual.start(3)
     [leader] = virtual.leaders()
     late = next(each for each in members if each is not leader)
@@ -72,11 +86,15 @@ async def test_a_member_that_lags_is_awaited_or_left_out(virtual, lag_s, checked
     async with virtual.client(leader) as client:
         await client.put("k", "v")
     result, notes = await compare(virtual, members)
-    assert (result.word, result.checked, len(notes)) == ("holds", checked, 3 - checked)
+    assert result.word == "holds"
+    assert result.checked == checked
+    assert len(notes) == 3 - checked
 
 
 async def test_a_member_with_all_entries_but_without_the_revision_differs(virtual, monkeypatch):
-    members, status_of = await virtual.start(3), Cluster._status_of
+    """n3 seems to have applied as many entries as the others, but to be at revision 0. That is a violation."""
+    members = await virtual.start(3)
+    status_of = Cluster._status_of
 
     async def refuse(revision):
         raise FutureRevision("a future revision")
@@ -92,6 +110,7 @@ async def test_a_member_with_all_entries_but_without_the_revision_differs(virtua
 
 
 async def test_a_user_who_is_not_root_leaves_it_untested(virtual):
+    """Only root may ask for a hash, so all three members are left out for another user."""
     members = await virtual.start(3)
     await asyncio.sleep(2)
     async with virtual.client() as client:

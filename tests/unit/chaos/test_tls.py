@@ -17,13 +17,20 @@ EMPTY_SETTINGS_FRAME = bytes.fromhex("000000040000000000")
 
 
 async def accept_http2(reader, writer):
+    """Stand in for a node: send the first frame of HTTP/2, which is all that a client needs to count as connected."""
     with contextlib.closing(writer), contextlib.suppress(OSError):
         writer.write(EMPTY_SETTINGS_FRAME)
         await reader.read()
 
 
 async def test_workers_connect_through_proxies_to_nodes_with_different_certificates(tmp_path):
-    authority, endpoints = Authority(tmp_path), []
+    """Two servers have certificates that are valid only for 127.0.0.1 and only for localhost.
+
+    The scenario `bad-connections` puts a proxy before each. All workers connect, which fails if a client checks a
+    certificate against the proxy's address.
+    """
+    authority = Authority(tmp_path)
+    endpoints = []
     async with contextlib.AsyncExitStack() as servers:
         for host in ("127.0.0.1", "localhost"):
             files = authority.issue(host, hosts=[host])

@@ -1,4 +1,4 @@
-"""On macOS, a sync reaches beyond the drive's cache. The tests play that system."""
+"""On macOS, a sync also flushes the drive's cache with F_FULLFSYNC. The tests imitate that system."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from raftkv.common.file_sync import sync_directory
 
 @pytest.mark.parametrize("failure", [None, errno.ENOTSUP, errno.EIO])
 def test_macos_flushes_the_drive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: int | None) -> None:
+    """A file system that does not support the flush is tolerated, but an I/O error is raised."""
     commands = []
 
     def control(_: int, command: int) -> None:
@@ -35,5 +36,6 @@ def test_macos_flushes_the_drive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 def test_nothing_syncs_on_its_own() -> None:
+    """Only `file_sync.py` calls fsync, because a direct call elsewhere would not flush the drive on macOS."""
     files = Path(raftkv.__file__).parent.rglob("*.py")
     assert [file.name for file in files if re.search(r"os\.f(data)?sync\(", file.read_text())] == ["file_sync.py"]

@@ -1,3 +1,5 @@
+"""raftkv's `shield` replaces `asyncio.shield`, which from Python 3.14 on logs errors that other code has handled."""
+
 from __future__ import annotations
 
 import asyncio
@@ -10,10 +12,13 @@ from raftkv.common.shield import shield
 
 
 async def test_work_outlives_a_cancelled_caller_and_its_handled_error_is_not_logged() -> None:
-    loop, logged = asyncio.get_running_loop(), []
+    """Two callers wait for one future. One is cancelled, and the other still gets the future's exception."""
+    loop = asyncio.get_running_loop()
+    logged = []
     loop.set_exception_handler(lambda _, context: logged.append(context))
     work = loop.create_future()
-    cancelled, patient = asyncio.ensure_future(shield(work)), asyncio.ensure_future(shield(work))
+    cancelled = asyncio.ensure_future(shield(work))
+    patient = asyncio.ensure_future(shield(work))
     await asyncio.sleep(0)
     cancelled.cancel()
     await asyncio.wait((cancelled,))

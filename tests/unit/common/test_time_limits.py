@@ -1,4 +1,8 @@
-"""Timeouts in a task that has been cancelled. They differ from asyncio's before Python 3.11.3, as in the gate."""
+"""Timeouts work in a task that has caught a cancellation, as a task has while it cleans up.
+
+Before Python 3.11.3, asyncio's own timeout raises `CancelledError` there instead of `TimeoutError`, so raftkv uses
+`time_limits`. The fixture `virtual` runs real nodes in this process, in virtual time.
+"""
 
 import asyncio
 import contextlib
@@ -33,6 +37,8 @@ async def outcome_after(cancellations, work):
     [(0, False, TimeoutError), (0, True, asyncio.CancelledError), (None, True, asyncio.CancelledError)],
 )
 async def test_only_a_new_cancellation_passes_a_timeout(cancellations, limit, seconds, is_cancelled_inside, expected):
+    """A timeout of 0 expires at once, and None never does. A cancellation within the block wins over the timeout."""
+
     async def work():
         async with limit(seconds):
             if is_cancelled_inside:
@@ -43,6 +49,8 @@ async def test_only_a_new_cancellation_passes_a_timeout(cancellations, limit, se
 
 
 async def test_an_outer_timeout_passes_an_inner_one():
+    """Both timeouts expire together. The inner one must not turn the outer's cancellation into an error of its own."""
+
     async def work():
         async with time_limits.timeout(0):
             with contextlib.suppress(TimeoutError):
@@ -53,6 +61,7 @@ async def test_an_outer_timeout_passes_an_inner_one():
 
 
 async def test_the_sdk_raises_its_own_error_during_a_cleanup(virtual):
+    """The lock is held, so a second attempt times out. It raises `LockTimeout` even in a task that was cancelled."""
     await virtual.start(1)
     async with virtual.client() as client, client.lock("a"):
         assert await outcome_after(1, lambda: client.lock("a").acquire(timeout=1)) is LockTimeout

@@ -1,4 +1,4 @@
-"""Text as editors, env files and people leave it."""
+"""Files and settings are read as editors, env files and people leave them: with other encodings, quotes and spaces."""
 
 from __future__ import annotations
 
