@@ -493,10 +493,13 @@ def test_a_receiver_killed_while_building_gets_the_lost_part_again(
     monkeypatch.setattr(StateStore, "write", watched)
     receiving.finish()
     monkeypatch.setattr(StateStore, "write", write)
+    resumed_at = []
     for place in killed[::5]:
         again = incoming(place, file)
+        resumed_at.append(again.offset)
         send(file, again)
         assert pairs_in(place / again.finish()) == content
+    assert min(resumed_at) < file.size, "no image has lost a part of the file"
 
 
 def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypatch: pytest.MonkeyPatch) -> None:
