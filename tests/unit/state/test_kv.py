@@ -411,7 +411,8 @@ def test_a_store_that_contradicts_itself_is_damaged() -> None:
 def test_responses_carry_the_revision_and_leave_the_rest_of_the_header(kv: Driver) -> None:
     response = kv.put(b"a")
     assert response == PutResponse(header={"revision": 2})
-    assert isinstance(kv.call(TxnRequest()).header.revision, int)
+    txn_response = kv.call(TxnRequest())
+    assert txn_response.header == response.header
 
 
 @pytest.mark.parametrize(

@@ -307,7 +307,9 @@ def test_nothing_is_given_out_twice(before: int, lost: int, after: int) -> None:
     assert old_sessions.isdisjoint(new_sessions)
     StateMachine(new.store)
     # Every key is still readable, whatever was under way at the time of the backup.
-    assert isinstance(new.txn([], [op(PutRequest(key=b"z"))]).header.revision, int)
+    revision = new.machine.revision
+    response = new.txn([], [op(PutRequest(key=b"z"))])
+    assert response.header.revision == revision + 1
     assert new.values().keys() >= {b"z"}
 
 
