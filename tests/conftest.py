@@ -1,9 +1,13 @@
-"""What holds for every test.
+"""The options, hooks and fixtures that apply to every test.
 
 Tests with the mark `full` run in `.ci/run --full`, and all others also in the gate, `.ci/run`. Those with the mark
-`system` need a program that pip does not install, and run if RAFTKV_TEST_SYSTEM=1 says that this machine has it.
-Those with the mark `tool` are skipped if scripts/test found no wheel of that tool for this platform.
-One line of the summary says what a run has left out.
+`system` need a program that pip does not install, and run if RAFTKV_TEST_SYSTEM=1 says that this machine has it. Those
+with the mark `tool` are skipped if scripts/test found no wheel of that tool for this platform. One line of the summary
+says what a run has left out.
+
+Two hooks change how node processes run. Unless a test has the mark `failover`, its nodes wait 3 s for a silent leader
+(tests/support/patience.py). In tests with the mark `integration`, `python -m raftkv` starts as a fork of a process that
+has already imported raftkv (tests/support/forks.py).
 """
 
 from __future__ import annotations
@@ -31,9 +35,10 @@ from tests.support.patience import starting_nodes
 from tests.support.shared_clusters import IDLE_S, SharedClusters
 from tests.support.stalls import Stalls
 
-grpc_library.load()  # before a test module imports grpc with its fork handlers, which crash forked children
+# This must happen before a test module imports grpc with its fork handlers, which crash forked children.
+grpc_library.load()
 
-# Fixed examples and no time limit for each, on every machine. `--hypothesis-profile default` tries new examples.
+# Hypothesis uses fixed examples and no time limit, on every machine. `--hypothesis-profile default` tries new examples.
 hypothesis.settings.load_profile("ci")
 
 GATE_PROGRAMS = ("etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "gcc", "curl", "openssl")
@@ -63,6 +68,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    """Register the plugins, and give this process the limits and signal handlers that the tests rely on."""
     config.stash[LEFT_OUT] = dict.fromkeys(LEVELS, 0)
     seed = getattr(config, "workerinput", {}).get("stall_seed", config.getoption("stall_seed"))
     if seed is not None or config.getoption("stall"):
@@ -70,13 +76,15 @@ def pytest_configure(config: pytest.Config) -> None:
     if _has_forks(config):
         config.pluginmanager.register(Forks())
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < 1024:  # macOS has 256, and a node inside a test cannot raise it as a node process does
+    # macOS allows only 256 open files, and a node inside a test cannot raise the limit as a node process does.
+    if 0 <= soft < 1024:
         resource.setrlimit(resource.RLIMIT_NOFILE, (1024 if hard < 0 else min(1024, hard), hard))
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-        # A shell ignores it for what it runs in the background, and every process that tests start would inherit that.
+        # A shell ignores SIGINT for a background job, and every process that the tests start would inherit that.
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
-        # The same under nohup. A handler, and not the default: this process still outlives its terminal.
+        # nohup ignores SIGHUP. With an empty handler this process still outlives its terminal, but its children inherit
+        # nothing.
         signal.signal(signal.SIGHUP, lambda *_: None)
     if not system_tests_wanted():
         return
@@ -86,7 +94,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """A test's own timeout is there to give it more time, so a longer --timeout overrides it."""
+    """Let a longer --timeout override a test's own timeout, which exists only to give the test more time."""
     own, given = item.get_closest_marker("timeout"), item.config.getoption("timeout")
     if own and given and given > own.args[0]:
         item.add_marker(pytest.mark.timeout(given), append=False)
@@ -100,6 +108,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Make the node processes of a test tolerate pauses of a busy machine, unless it has the mark `failover`."""
     with starting_nodes(patient=not item.get_closest_marker("failover")):
         return (yield)
 
@@ -113,13 +122,21 @@ def _shared_clusters(pytestconfig: pytest.Config) -> Iterator[SharedClusters]:
 
 @pytest.fixture(autouse=True)
 def _idle_clusters_stop(_shared_clusters: SharedClusters) -> Iterator[None]:
+    """After each test, stop the shared clusters that no test has used for a while.
+
+    The fixture is automatic because the tests that use no cluster are the ones that leave a cluster idle. It replaces
+    no behaviour of raftkv.
+    """
     yield
     _shared_clusters.end_test()
 
 
 @pytest.fixture
 def _raftkv_session_cluster(_shared_clusters: SharedClusters, request: pytest.FixtureRequest) -> Any:
-    """Stands behind `raftkv_cluster`. Tests of failover share a cluster of their own, with the product's timings."""
+    """Provide the cluster behind the fixture `raftkv_cluster`.
+
+    Tests with the mark `failover` share a cluster of their own, which has the product's timings.
+    """
     is_for_failover = bool(request.node.get_closest_marker("failover"))
     return _shared_clusters.get(is_for_failover, request.config.getoption("--raftkv-nodes"))
 
@@ -135,6 +152,7 @@ def virtual() -> Iterator[Any]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run an async test that uses the fixture `virtual` on the virtual event loop."""
     test, fixtures = inspect.unwrap(pyfuncitem.obj, stop=inspect.iscoroutinefunction), pyfuncitem.funcargs
     if "virtual" not in fixtures or not inspect.iscoroutinefunction(test):
         return None
@@ -158,7 +176,7 @@ def pytest_deselected(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """With its usual threshold, the garbage collector takes a fifth of the time that finding the tests takes."""
+    """Collect garbage less often while finding the tests, which would otherwise spend a fifth of its time on that."""
     thresholds = gc.get_threshold()
     gc.set_threshold(100_000)
     try:
@@ -168,12 +186,14 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_finish() -> None:
-    gc.freeze()  # or each full collection would walk through all tests and modules, and stall a test meanwhile
+    # Otherwise each full garbage collection would walk through all tests and modules, and stall a test meanwhile.
+    gc.freeze()
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     output = getattr(session.config, "workeroutput", None)
-    if output is not None:  # one of the processes of `-n`, which alone collect
+    # With `-n`, only the workers collect tests, so they pass their counts to the process that prints the summary.
+    if output is not None:
         output["left_out"] = session.config.stash[LEFT_OUT]
 
 

@@ -1,4 +1,4 @@
-"""Restoring a local cluster from a backup, and checking a cluster that has begun anew."""
+"""Restores a cluster of real node processes from a backup, and checks that the restored cluster works."""
 
 from __future__ import annotations
 
@@ -20,24 +20,27 @@ def offline(*words: object) -> str:
 
 
 def restore(file: Path, layout: Layout, *arguments: object) -> None:
-    """Make the data directories of a cluster that is started then."""
+    """Create the data directory of each node in `layout` from the backup `file`. The caller starts the cluster."""
     members = ",".join(f"{node.name}={layout.peer(node)}" for node in layout.nodes)
     for name in layout.names:
         options = ("--name", name, "--data-dir", layout.data(name), "--initial-cluster", members)
-        offline("snapshot", "restore", file, *options, *arguments)  # makes what is missing above the directory
+        # The command also creates the missing parents of the data directory.
+        offline("snapshot", "restore", file, *options, *arguments)
     layout.save(None)
 
 
 async def content(client: AsyncClient) -> dict[bytes, KeyValue]:
+    """Return every key of the cluster with its item."""
     return {item.key: item async for item in client.scan("")}
 
 
 async def check_alike(cluster: AsyncLocalCluster) -> None:
-    """HashKV of all nodes at one revision, once each has it."""
+    """Assert that all nodes have the same HashKV at the latest revision."""
     revision = 0
     for endpoint in cluster.endpoints:
         async with AsyncClient([endpoint], timeout=20) as client:
-            revision = max(revision, (await client.range("none")).revision)  # linearizable: it has caught up
+            # The read is linearizable, so it returns only when this node has caught up.
+            revision = max(revision, (await client.range("none")).revision)
     async with AsyncClient(cluster.endpoints, timeout=20) as client:
         hashes = await client.maintenance.hash_kv(revision)
     assert len(hashes) == len(cluster.endpoints)
@@ -45,7 +48,10 @@ async def check_alike(cluster: AsyncLocalCluster) -> None:
 
 
 async def check_goes_on(cluster: AsyncLocalCluster, client: AsyncClient) -> None:
-    """A node that was away gets a snapshot; all of them start again on what they have."""
+    """Assert that a node catches up after missing 100 writes, and that all data survives a restart of all nodes.
+
+    With small snapshot settings, the node that was away needs a snapshot to catch up.
+    """
     leader = await cluster.wait_leader()
     late = next(name for name in cluster.names if name != leader)
     await cluster.kill(late)

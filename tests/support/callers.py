@@ -1,4 +1,4 @@
-"""Callers of the SDK who must notice nothing: they write, count, read, watch and hold a lock, and then are asked."""
+"""Uses one real client in many ways at once, to show that a disturbance of the cluster is invisible to callers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ COUNTERS = 3
 
 
 class Callers:
-    """All of them at once, on one client. Whatever fails in one of them ends the `async with` with its error."""
+    """Writes, reads, increments counters, watches and holds a lock for as long as its `async with` block lasts.
+
+    Leaving the block asserts that no call has failed, that every write was applied exactly once, that the lock was held
+    throughout, and that the watch has delivered every change in order.
+    """
 
     def __init__(self, client: AsyncClient, *, writers: int = 6, readers: int = 3) -> None:
         self._client = client
@@ -53,7 +57,7 @@ class Callers:
             await self._stack.aclose()
 
     async def _count(self, number: int) -> None:
-        """Read, add one, write back if nobody was faster: done twice by a retry it would count twice."""
+        """Increment a counter by compare-and-swap. If a retry were applied twice, the counter would skip a number."""
         while self._counting:
             item = await self._client.update(f"count/{number}", lambda old: str(int(old.text) + 1 if old else 1))
             self._counted[number] += 1
@@ -61,7 +65,7 @@ class Callers:
             await asyncio.sleep(0.02)
 
     async def _ask(self) -> None:
-        """What every caller was promised."""
+        """Stop the callers, and assert that each of them got what the SDK promises."""
         self._counting = False
         watching, *counting = self._tasks
         await asyncio.gather(*counting)
@@ -79,12 +83,14 @@ class Callers:
         assert self._lock is not None
         await self._client.put("guarded", "x", guards=[self._lock.guard()])
         assert self._lock.fence == self._fence
-        # Every change once and in order: no key is written twice or deleted here, so what is stored is what happened.
+        # The watch must deliver every change once and in order. No key is written twice or deleted, so the stored keys
+        # are the list of changes.
         async with asyncio.timeout(20):
             while len(self._events) < len(stored):
                 assert not watching.done()
                 self._seen.clear()
                 await self._seen.wait()
-        # What was under way when the load ended may still have come after it was read.
+        # A write that was under way when the load ended may have been applied after the scan, so later events are
+        # ignored.
         told = [(event.revision, event.key, event.value) for event in self._events[: len(stored)]]
         assert told == sorted((item.mod_revision, item.key, item.value) for item in stored)

@@ -1,4 +1,4 @@
-"""Clusters that foreign clients are pointed at, real etcd and ours, and the etcdctl that is pointed at them."""
+"""Clusters of real processes on loopback, either etcd or raftkv, and a wrapper for the real etcdctl."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ COMMANDS = {
 
 
 def etcd_program(kind: str, name: str) -> str:
-    """That version's `etcd`, `etcdctl` or `etcdutl`. In 3.4, etcdctl does the work of etcdutl."""
+    """Return the `etcd`, `etcdctl` or `etcdutl` of this kind of etcd. In 3.4, etcdctl does the work of etcdutl."""
     if kind == "etcd":
         return name.replace("etcdutl", "etcdctl")
     program = ETCD_3_5_PROGRAMS / name
@@ -39,7 +39,7 @@ def etcd_program(kind: str, name: str) -> str:
 
 @dataclass(frozen=True)
 class Cluster:
-    """A running cluster, whoever made it."""
+    """A running cluster of etcd or raftkv processes, whose members are identified by their client endpoints."""
 
     kind: str  # a key of COMMANDS
     local: LocalCluster
@@ -50,24 +50,24 @@ class Cluster:
         return self.local.endpoints
 
     def leader(self) -> str:
-        """The leader's endpoint, once there is one."""
+        """Wait until there is a leader, and return its endpoint."""
         return self.local.endpoint(self.local.wait_leader(timeout_s=20))
 
     def followers(self) -> list[str]:
-        """The endpoints of the others."""
+        """Return the endpoints of all members but the leader."""
         leader = self.leader()
         return [endpoint for endpoint in self.endpoints if endpoint != leader]
 
     def kill(self, endpoint: str) -> None:
-        """SIGKILL to the member there."""
+        """Send SIGKILL to the member at `endpoint`."""
         self.local.kill(self._name(endpoint))
 
     def stop(self, endpoint: str) -> None:
-        """SIGTERM to the member there; returns when it has ended."""
+        """Send SIGTERM to the member at `endpoint`, and wait until it has ended."""
         self.local.stop(self._name(endpoint), grace_s=30)
 
     def restart(self, endpoint: str) -> None:
-        """Start the member there again, and wait until the whole cluster follows one leader."""
+        """Start the member at `endpoint` again, and wait until the whole cluster follows one leader."""
         self.local.restart(self._name(endpoint))
         self.local.wait_healthy()
 
@@ -79,7 +79,7 @@ class Cluster:
         self.local.wait_healthy()
 
     def kill_leaders(self, times: int) -> None:
-        """Kill the leader and start it again, as often as said."""
+        """Kill the leader, wait for its successor, and start it again. Do so `times` times."""
         for _ in range(times):
             leader = self.leader()
             self.kill(leader)
@@ -91,7 +91,7 @@ class Cluster:
 
 
 def etcdctl_environment(endpoints: Sequence[str]) -> dict[str, str]:
-    """What a call may take is not what is tested: by itself etcdctl gives a connection two seconds, a call five."""
+    """Return the environment for etcdctl. Its default timeouts of 2 s and 5 s are too short for a busy machine."""
     return {
         "PATH": os.environ["PATH"],
         "ETCDCTL_API": "3",
@@ -103,7 +103,7 @@ def etcdctl_environment(endpoints: Sequence[str]) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Etcdctl:
-    """Debian's etcdctl, as its users call it."""
+    """Runs the real etcdctl against `endpoints`. The default program is Debian's."""
 
     endpoints: tuple[str, ...]
     flags: tuple[str, ...] = ()
@@ -124,28 +124,28 @@ class Etcdctl:
         )
 
     def run(self, *arguments: str, stdin: str = "", timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
-        """The same with text."""
+        """Like `run_bytes`, with text as input and output."""
         done = self.run_bytes(*arguments, stdin=stdin.encode(), timeout_s=timeout_s)
         return subprocess.CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())
 
     def __call__(self, *arguments: str, stdin: str = "", timeout_s: float = 60.0) -> str:
-        """Run a command that must succeed; its stdout."""
+        """Run a command that must succeed, and return its stdout."""
         done = self.run(*arguments, stdin=stdin, timeout_s=timeout_s)
         assert done.returncode == 0, f"etcdctl {' '.join(arguments)}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
 
     def raw(self, *arguments: str) -> bytes:
-        """Run a command that must succeed; the bytes of its stdout."""
+        """Run a command that must succeed, and return its stdout as bytes."""
         done = self.run_bytes(*arguments)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
     def json(self, *arguments: str, stdin: str = "") -> Any:
-        """The same with `-w json`, parsed."""
+        """Run a command that must succeed with `-w json`, and return its parsed output."""
         return json.loads(self(*arguments, "-w", "json", stdin=stdin))
 
     def refused(self, *arguments: str, stdin: str = "") -> str:
-        """Run a command that must fail; the text of its error without the client's decoration."""
+        """Run a command that must fail, and return its stderr and stdout."""
         done = self.run(*arguments, stdin=stdin)
         assert done.returncode != 0, f"etcdctl {' '.join(arguments)} went through:\n{done.stdout}"
         return (done.stderr + done.stdout).strip()
@@ -155,24 +155,26 @@ class Etcdctl:
 def running_cluster(
     kind: str, folder: Path, size: int = 3, *, command: Sequence[str] = (), **settings: Any
 ) -> Iterator[Cluster]:
-    """Processes on loopback: real etcd, or our own nodes."""
+    """Run a cluster of `size` processes during the block. `kind` is a key of `COMMANDS`."""
     with LocalCluster(size, directory=folder, command=command or COMMANDS[kind], **settings) as local:
         yield Cluster(kind, local)
-        local.close(grace_s=0)  # after SIGTERM, a leader tries to hand over to members that are gone
+        # The nodes are killed, because after SIGTERM a leader would try to hand over to members that are gone.
+        local.close(grace_s=0)
 
 
 def put_surely(etcdctl: Etcdctl, key: str, value: str) -> None:
-    """Again while the answer is an error: for keys of which only the last value counts."""
+    """Repeat a put until it succeeds. It may be applied more than once, so only the key's last value is meaningful."""
     until(lambda: etcdctl.run("put", key, value).returncode == 0)
 
 
 def installed_a_snapshot(cluster: AsyncLocalCluster, name: str) -> bool:
+    """Return whether the log of the node `name` says that it has installed a snapshot."""
     lines = cluster.log(name).read_text().splitlines()
     return any(json.loads(line)["event"] == "snapshot_installed" for line in lines if line.startswith("{"))
 
 
 def get_json(address: str, path: str) -> dict[str, Any]:
-    """What the HTTP server at host:port answers. Empty if it is down, or if the status is not 200."""
+    """Return the JSON that the server at host:port answers, or {} if it is down or the status is not 200."""
     with contextlib.closing(http.client.HTTPConnection(address, timeout=30)) as connection:
         try:
             connection.request("GET", path)

@@ -1,4 +1,4 @@
-"""Running the `raftkv` command."""
+"""Runs the real `raftkv` command, either as a process or inside the test's own process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SETTINGS = ("RAFTKV_", "ETCDCTL_")
 
 
 def environment(**variables: str) -> dict[str, str]:
-    """This process's environment, without the developer's own settings for raftkv and etcdctl."""
+    """Return this process's environment plus `variables`, without the developer's settings for raftkv and etcdctl."""
     return {name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS)} | variables
 
 
@@ -58,7 +58,7 @@ def call_raftkv(*words: object, stdin: bytes = b"", **variables: str) -> tuple[i
 
 
 def ask_raftkv(endpoint: str, *words: object) -> tuple[int, str, str]:
-    """`call_raftkv` with an endpoint, and with text as its result."""
+    """Run a command against `endpoint` in this process. Return its exit code, and its stdout and stderr as text."""
     code, out, error = call_raftkv(*words, RAFTKV_ENDPOINTS=endpoint, RAFTKV_TIMEOUT="30s")
     return code, out.decode(), error.decode()
 
@@ -85,6 +85,7 @@ class Terminal:
                 process.kill()
 
     def start(self, *words: str) -> subprocess.Popen[str]:
+        """Start a command in a new session, and return without waiting for it."""
         process = subprocess.Popen(
             [*RAFTKV, *words],
             stdin=subprocess.DEVNULL,
@@ -111,10 +112,11 @@ class Terminal:
         return (out if code == 0 else error).decode()
 
     def rows(self) -> list[dict[str, Any]]:
+        """Return the rows of `raftkv cluster status`, one for each node."""
         return json.loads(self.call("cluster", "status", "-o", "json"))
 
     def one_with(self, role: str) -> str:
-        """A node with this role, once there is one."""
+        """Wait until a node has this role, and return its name."""
         return until(lambda: [row["name"] for row in self.rows() if row["role"] == role], f"a {role}")[0]
 
     def pids(self) -> list[int]:
@@ -122,7 +124,7 @@ class Terminal:
 
 
 def runs(pid: int) -> bool:
-    """Whether the process exists and is no zombie."""
+    """Return whether the process exists and is no zombie."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     return False

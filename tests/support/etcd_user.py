@@ -1,4 +1,4 @@
-"""etcd 3.5 with authentication on, as a team gets it from its operators: with a user who is not root."""
+"""A cluster of real etcd 3.5 with authentication on, which the tests use as the user `app`, who is not root."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ from raftkv.local.status import Probe
 from tests.support.clusters import Cluster
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
-PREFIX = "test_"  # what the user may read and write; `raftkv_namespace` begins with it
-_with_user: set[str] = set()  # the endpoints of the running clusters
+# The user may read and write only this prefix. The keys of the fixture `raftkv_namespace` begin with it.
+PREFIX = "test_"
+# These are the endpoints of the running clusters that need a login.
+_with_user: set[str] = set()
 
 
 class _RootProbe(Probe):
-    """This etcd shows its status only to root, and the supervisor has no password."""
+    """Asks for a node's status as root. etcd shows it only to root, and the supervisor's own probe has no password."""
 
     async def status(self, timeout_s: float) -> StatusResponse | None:
         try:
@@ -46,6 +48,7 @@ def user_added(supervisor: AsyncLocalCluster) -> Iterator[None]:
 
 @contextlib.contextmanager
 def etcd_with_user(folder: Path, size: int = 3) -> Iterator[Cluster]:
+    """Run etcd 3.5 during the block, with the users root and app."""
     with cluster_with_auth("etcd-3.5", folder, size) as cluster:
         add_user(cluster, "app", PREFIX)
         for probe in cluster.local._cluster._probes.values():
@@ -55,13 +58,13 @@ def etcd_with_user(folder: Path, size: int = 3) -> Iterator[Cluster]:
 
 
 def url(of: LocalCluster | AsyncLocalCluster | AsyncClient, user: str = "app", via: str = "") -> str:
-    """Where a client connects to any cluster of the tests, with a login if that needs one. `via` names proxies."""
+    """Return the URL of any cluster of the tests, with a login if it needs one. `via` replaces its endpoints."""
     login = f"{user}:{quote(PASSWORD, safe='')}@" if of.endpoints[0] in _with_user else ""
     return f"raftkv://{login}{via or ','.join(of.endpoints)}"
 
 
 def as_root(client: AsyncClient) -> AsyncClient:
-    """A new client for what an ordinary user may not do, such as compacting."""
+    """Return a new client for what an ordinary user may not do, such as compacting."""
     return AsyncClient(url(client, "root"), timeout=30, namespace=client.namespace)
 
 

@@ -32,7 +32,7 @@ def import_modules(kind: str) -> None:
 
 
 def serve() -> tuple[dict, list[int]]:
-    """Return only in a fork, with its request, when the test process has become its parent."""
+    """Fork for each request. Return the request and its descriptors in the fork, once the test process is its parent."""
     requests = socket.socket(fileno=os.dup(0))
     with requests:
         requests.send(b"ready")
@@ -43,7 +43,8 @@ def serve() -> tuple[dict, list[int]]:
             adopted, tell_adopted = os.pipe()
             if (middle := os.fork()) == 0:
                 if os.fork():
-                    os._exit(0)  # the kernel gives the orphan to the test process, which is a subreaper meanwhile
+                    # The kernel gives the orphan to the test process, which is a subreaper at this moment.
+                    os._exit(0)
                 os.close(tell_adopted)
                 os.read(adopted, 1)
                 os.close(adopted)
@@ -54,7 +55,7 @@ def serve() -> tuple[dict, list[int]]:
 
 
 def become(request: dict, descriptors: list[int]) -> None:
-    """Do what `Popen` and the start of Python would have done. The last descriptor takes the answer: this pid."""
+    """Set up the fork as `Popen` and the start of Python would have, and write its pid to the last descriptor."""
     if request["new_session"]:
         os.setsid()
     os.chdir(request["cwd"])
@@ -75,7 +76,7 @@ def become(request: dict, descriptors: list[int]) -> None:
 
 
 def reopen(number: int, name: str) -> None:
-    """Python chooses the buffering of a standard stream by what it is connected to."""
+    """Open a standard stream again, because Python chooses its buffering by what the stream is connected to."""
     old, is_unbuffered = getattr(sys, name), bool(os.environ.get("PYTHONUNBUFFERED"))
     file = open(number, "wb" if number else "rb", 0 if number and is_unbuffered else -1, closefd=False)  # noqa: SIM115
     getattr(file, "raw", file).name = f"<{name}>"
@@ -90,7 +91,8 @@ def main() -> None:
     gc.set_threshold(100_000)
     import_modules(sys.argv[1])
     assert len(os.listdir("/proc/self/task")) == 1, "an import has started a thread"  # noqa: PTH208
-    gc.freeze()  # or a collection in a fork would copy all the pages that it shares
+    # Otherwise a garbage collection in a fork would copy all the pages that the fork shares with this process.
+    gc.freeze()
     become(*serve())
     runpy.run_module("raftkv", run_name="__main__", alter_sys=True)
 

@@ -51,11 +51,11 @@ _RealPopen = subprocess.Popen
 
 
 class ServerDied(Exception):
-    """Not an OSError, which the code under test might handle."""
+    """The fork server has failed. This is no OSError, because the code under test might handle that."""
 
 
 def _heritage(environment: Mapping[str, str]) -> object:
-    """What a fork has from its server, although a real start would have it from the caller."""
+    """Return the properties that a fork inherits from its server, whereas a real start takes them from the caller."""
     return (
         {name: value for name, value in environment.items() if not _READ_AFTER_IMPORTS.fullmatch(name)},
         _INHERITED.findall(Path("/proc/thread-self/status").read_text()),
@@ -86,7 +86,8 @@ class Server:
         """Return the pid of a new child of this process."""
         prctl, (answers, theirs) = ctypes.CDLL(None).prctl, socket.socketpair()
         with self._adopting, answers, contextlib.suppress(ConnectionError):
-            # Only for this moment, or the orphans of every test would stay as zombies of this process.
+            # This process is a subreaper only for this moment. Otherwise the orphans of every test would stay as its
+            # zombies.
             prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
             try:
                 with theirs:
@@ -107,7 +108,7 @@ class Server:
 
 
 class Servers:
-    """The servers for the present state of this process."""
+    """A set of fork servers that were started with the present environment and limits of this process."""
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._heritage = directory, _heritage(os.environ)
@@ -122,6 +123,7 @@ class Servers:
             raise
 
     def are_usable(self) -> bool:
+        """Return whether all servers still run, and this process has not changed what a fork would inherit."""
         return self._heritage == _heritage(os.environ) and all(each.process.poll() is None for each in self.all)
 
     def choose(self, words: list[str], environment: Mapping[str, str], cwd: Path) -> Server | None:
@@ -153,6 +155,7 @@ class Popen(_RealPopen):
             super().__init__(args, *positional, **options)
 
     def _fork(self, servers: Servers, args: Any, options: dict[str, Any]) -> bool:
+        """Start the command as a fork if that is equivalent to a real start, and return whether it was started."""
         variables = os.environ if options.get("env") is None else options["env"]
         environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
         words, cwd = list(map(os.fsdecode, args)), Path(os.fsdecode(options.get("cwd") or ".")).absolute()
@@ -193,14 +196,17 @@ def _child_end(number: int, wanted: Any, pipe: Any, ours: contextlib.ExitStack) 
 
 
 class Forks:
+    """The plugin, which replaces `subprocess.Popen` for the duration of each test that may use forks."""
+
     def __init__(self) -> None:
         self._directory = Path.cwd()
-        self._servers: dict[str | None, Servers] = {}  # by PYTHONPATH, which chooses the timings: see `patience.py`
+        # The key is PYTHONPATH, which chooses the timings of the nodes. See `patience.py`.
+        self._servers: dict[str | None, Servers] = {}
         self._patch = pytest.MonkeyPatch()
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        """Servers start before the fixtures, so that no test waits for them or finds them among its new children."""
+        """Start the servers before the fixtures, so that no test waits for them or finds them among its new children."""
         marks = {mark.name for mark in item.iter_markers()}
         if "integration" not in marks or marks & {"real_starts", "full"}:
             return

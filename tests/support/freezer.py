@@ -30,7 +30,7 @@ SETTLE_S = 0.05
 
 
 class Freezer:
-    """Tells the guard about each process before it stops it, and after it has resumed it."""
+    """Stops and resumes processes. It reports each to the guard process, which resumes them if the freezer dies."""
 
     def __init__(self, guard: TextIO) -> None:
         self.guard = guard
@@ -83,7 +83,7 @@ def schedule(choices: random.Random) -> Iterator[tuple[float, float, float]]:
 
 
 def wait_for_activity(process: psutil.Process, choices: random.Random) -> None:
-    """A test waits most of the time, but a freeze does the most harm in the middle of an exchange of messages."""
+    """Wait briefly until the process is busy, since a freeze does the most harm amid an exchange of messages."""
     deadline = time.monotonic() + ACTIVITY_WAIT_S
     while process.status() == psutil.STATUS_SLEEPING and time.monotonic() < deadline:
         time.sleep(0.0002)
@@ -106,7 +106,7 @@ def freeze_at_random(root: psutil.Process, seed: str, log: Path, guard: TextIO) 
 
 
 def thaw_after_freezer(messages: TextIO) -> None:
-    """The guard: wait for the freezer's end, even by SIGKILL, and resume what it has left stopped."""
+    """Act as the guard: wait until the freezer has ended, even by SIGKILL, and resume what it has left stopped."""
     frozen: list[psutil.Process] = []
     for line in messages:
         with contextlib.suppress(psutil.Error):
@@ -124,7 +124,8 @@ def main() -> None:
         if child := os.fork():
             print(child, flush=True)
             continue
-        os.setsid()  # out of the reach of Ctrl-C and Ctrl-Z, and of a signal to the other's group
+        # In a session of its own, the process gets neither Ctrl-C, Ctrl-Z nor a signal to the other one's group.
+        os.setsid()
         os.close(sys.stdout.fileno())
         with contextlib.suppress(psutil.NoSuchProcess, BrokenPipeError):
             if is_freezer:

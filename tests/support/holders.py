@@ -1,4 +1,4 @@
-"""A holder of leases without the SDK, for real nodes and for those in virtual time."""
+"""A client that holds leases through plain gRPC, without the SDK, on real processes or on nodes in virtual time."""
 
 from __future__ import annotations
 
@@ -11,11 +11,15 @@ from raftkv._pb import lease_pb2 as pb
 from tests.support.stubs import channel_to, stub
 
 TTL_S = 3
-KEPT_TTL_S = 6  # of what is kept alive: a stall of two seconds and an election must not cost it
+# The leases that are kept alive have a TTL that outlasts a stall of two seconds and an election.
+KEPT_TTL_S = 6
 
 
 class Holder:
-    """Holds leases through one node as a careful client does: what it may believe, it counts from when it sent."""
+    """Holds leases through one node, and checks that none ends earlier than the node has promised.
+
+    `safe_until` has that time for each lease. It is the granted TTL, counted from when the request was sent.
+    """
 
     def __init__(self, address: str, *, virtual: bool = False) -> None:
         self.channel, self._options = channel_to(address, virtual=virtual)
@@ -24,6 +28,7 @@ class Holder:
         self.safe_until: dict[int, float] = {}
 
     async def grant(self, ttl_s: int = TTL_S) -> int:
+        """Get a lease, attach a key to it by which `alive` can find it, and return its ID."""
         sent = time.monotonic()
         response = await self.leases.LeaseGrant(pb.LeaseGrantRequest(TTL=ttl_s), timeout=10, **self._options)
         self.safe_until[response.ID] = sent + response.ttl_ms / 1000
@@ -33,6 +38,7 @@ class Holder:
         return lease
 
     async def renew(self, lease: int, timeout_s: float = 10) -> int:
+        """Send one keep-alive, and return the TTL of the answer in milliseconds, which is 0 if the lease is gone."""
         sent = time.monotonic()
         call = self.leases.LeaseKeepAlive(timeout=timeout_s, **self._options)
         await call.write(pb.LeaseKeepAliveRequest(ID=lease))
@@ -45,7 +51,7 @@ class Holder:
         raise AssertionError("no answer")
 
     async def alive(self, *leases: int) -> list[int]:
-        """Those that have not ended."""
+        """Return those of `leases` whose keys still exist, and assert that none of the others has ended early."""
         response = await self.kv.Range(kv_pb2.RangeRequest(key=b"lease/", range_end=b"lease0"), timeout=10)
         there = {item.lease for item in response.kvs}
         assert all(time.monotonic() >= self.safe_until[each] for each in set(leases) - there), "it ended early"
@@ -55,13 +61,16 @@ class Holder:
 async def check_change_of_leader(
     holder: Holder, depose: Callable[[], Awaitable[object]], wake: Callable[[], Awaitable[object]] | None = None
 ) -> None:
-    """No lease ends early, and only the renewed ones stay. `depose` returns when there is another leader."""
+    """Assert that no lease ends early when the leader changes, and that only the renewed leases survive.
+
+    `depose` removes the leader, and returns when there is another one. `wake` lets the old leader run again.
+    """
     kept = await asyncio.gather(*(holder.grant(KEPT_TTL_S) for _ in range(20)))
     keeping = True
 
     async def keep() -> None:
         while keeping:
-            # At once: one after the other, the last would come late on a busy machine.
+            # The renewals run concurrently, because in a sequence the last one would come late on a busy machine.
             left_ms = await asyncio.gather(*map(holder.renew, kept))
             assert min(left_ms) > 0, "a lease that is kept alive in time was lost"
             await asyncio.sleep(0.5)
@@ -72,11 +81,12 @@ async def check_change_of_leader(
         await asyncio.sleep(1)
         await depose()
         began = time.monotonic()
-        # What is left gets its time anew, and is gone before this is over; so would be what is kept.
+        # The new leader gives every lease its full TTL again. The loop outlasts both TTLs, so only renewed leases stay.
         while time.monotonic() - began < KEPT_TTL_S + 2:
             await holder.alive(*kept, *left)
             await asyncio.sleep(0.1)
-        if wake:  # what the old leader believed must harm nobody
+        # The old leader has missed the renewals, but it must not revoke any lease when it wakes.
+        if wake:
             await wake()
             began = time.monotonic()
             while time.monotonic() - began < 3:

@@ -1,4 +1,4 @@
-"""Loads for tests that kill nodes. For plain puts and gets, `raftkv.local.load.Load` does."""
+"""Workloads of real clients for tests that kill nodes. For plain puts and gets, use `raftkv.local.load.Load`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Pace:
         self._stopped = False
 
     async def next_turn(self) -> bool:
-        """Whether the calling task shall go on."""
+        """Count a turn of the calling task, rest if the pace is slow, and return whether the task shall go on."""
         self._turns[asyncio.current_task()] += 1
         if not self._hurry.is_set():
             with contextlib.suppress(TimeoutError):
@@ -44,7 +44,8 @@ class Pace:
     async def wait_turns(self, count: int = 0) -> None:
         """Wait until each task has begun and finished `count` more turns, or the constructor's `turns`."""
         count = count or self._enough
-        await asyncio.sleep(0)  # tasks that were just created ask for their first turn
+        # This lets tasks that were just created ask for their first turn.
+        await asyncio.sleep(0)
         before = self._turns.copy()
         assert before, "no task takes turns"
         await eventually(lambda: all(self._turns[task] > before[task] + count for task in before), "turns", 90)
@@ -58,7 +59,9 @@ class Pace:
             self._hurry.set()
 
     async def kill_and_restart(self, cluster: LocalCluster | AsyncLocalCluster, *targets: str) -> None:
-        """Kill one target after the other. Every task must get on before, while and after the node is dead."""
+        """Kill and restart one target after the other. Every task must make progress before, during and after each
+        outage.
+        """
         for target in targets:
             await self.wait_turns()
             (name,) = await _call(cluster.kill, target)
@@ -75,7 +78,10 @@ def _call(method, *arguments, **options):
 
 
 class Writers:
-    """Many callers of one client, each kind of write, until told to stop; what each was told is kept."""
+    """Repeats five kinds of write on one client, with `each` tasks for each kind, until `pace` is stopped.
+
+    `counts` and `revisions` record the acknowledged writes, so that a test can show that each was applied exactly once.
+    """
 
     def __init__(self, client: AsyncClient, pace: Pace, each: int) -> None:
         self._client = client
@@ -103,14 +109,14 @@ class Writers:
         self.counts[key] += 1
 
     async def _put_and_delete(self, writer: int, number: int) -> None:
-        """A delete that is done twice finds nothing the second time."""
+        """Put a key and delete it. A delete that was applied twice would report that it found nothing."""
         key = f"x/delete/{writer}"
         self._was_put(key, str(number), (await self._client.put(key, str(number))).revision)
         assert (await self._client.delete(key)).deleted == 1
         self.counts[key] += 1
 
     async def _transact(self, writer: int, number: int) -> None:
-        """A transaction that is done twice finds its own mark and fails."""
+        """Commit a transaction that leaves a mark. If it were applied twice, it would find its own mark and fail."""
         mark, key = f"x/mark/{writer}/{number}", f"x/txn/{writer}"
         txn = self._client.txn().when(Key(mark).create_revision == 0).then(Put(mark, ""), Put(key, str(number)))
         result = await txn.commit()
@@ -119,14 +125,16 @@ class Writers:
         self.counts[key] += 1
 
     async def _update(self, writer: int, number: int) -> None:
-        """One that is done twice and then told that somebody was faster counts twice."""
+        """Increment a counter. If the write were applied twice, its comparison would fail, and the retry would count
+        again.
+        """
         key = f"x/update/{writer}"
         written = await self._client.update(key, lambda old: str(int(old.text) + 1 if old else 1))
         self._was_put(key, written.text, written.mod_revision)
         self.counts[key] += 1
 
     async def _update_shared(self, writer: int, number: int) -> None:
-        """All count on one key, so that most are told that somebody was faster."""
+        """Increment a counter that all tasks share, so that most comparisons fail and are retried."""
         key = "x/shared"
         mine = json.dumps([writer, number])
         await self._client.update(
@@ -136,7 +144,7 @@ class Writers:
 
 
 async def history(client: AsyncClient, prefix: str) -> list[Event]:
-    """All changes under a prefix, from the cluster's first revision on."""
+    """Return all changes under a prefix, from the cluster's first revision on."""
     end = f"{prefix}/end of history"
     await client.put(end, "")
     events: list[Event] = []

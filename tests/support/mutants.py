@@ -17,6 +17,7 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 
 
 def named(function: Callable[..., object]) -> str:
+    """Return the function's name, as the ID of a test case."""
     return function.__name__
 
 
@@ -27,7 +28,10 @@ def mutation_tests(
     fixtures: Sequence[str] = (),
     failures: tuple[type[BaseException], ...] = (AssertionError,),
 ):
-    """Make two tests: each check passes on the real code, and ends in one of `failures` with its mutant.
+    """Return two tests, `test_sound` and `test_mutant_is_found`, which the caller assigns to names of its module.
+
+    The first test runs each of `checks` on the real code, where it must pass. The second takes each pair (mutant,
+    check) of `mutants`, patches the mutant in, and expects the check to raise one of `failures`.
 
     A check may be a coroutine function. Its arguments are the values of `fixtures`.
     """
@@ -46,7 +50,8 @@ def mutation_tests(
             await test_sound(check, **values)
         assert not isinstance(raised.value.__cause__, TypeError | AttributeError), "the mutant itself is broken"
 
-    for test in (test_sound, test_mutant_is_found):  # pytest learns from the signature which fixtures a test needs
+    # pytest learns from a test's signature which fixtures it needs.
+    for test in (test_sound, test_mutant_is_found):
         *own, _ = inspect.signature(test).parameters
         test.__signature__ = inspect.Signature(
             [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in (*own, *fixtures)]
@@ -66,7 +71,8 @@ def find_by_seed(mutant: Patch, run: Callable[[int], object], known: int, seeds_
                 run(seed)
             except SeedFailed as failure:
                 if seed != known:
-                    with warnings.catch_warnings(action="always"):  # shown in the summary, but no error
+                    # The warning is shown in the summary, and is not turned into an error.
+                    with warnings.catch_warnings(action="always"):
                         warnings.warn(f"record seed {seed} for {named(mutant)}, in place of {known}", stacklevel=2)
                 return seed, failure
     pytest.fail(f"{named(mutant)}: {seeds_max} seeds noticed nothing")

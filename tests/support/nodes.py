@@ -1,4 +1,4 @@
-"""Node processes whose flags a test chooses at each start, and ways to look at any node."""
+"""Real node processes whose flags a test chooses at each start, and functions that inspect any running node."""
 
 import contextlib
 import json
@@ -18,7 +18,10 @@ OFTEN = ("--snapshot-entries", "20", "--snapshot-catchup-entries", "5")
 
 
 class Nodes:
-    """Addresses for the first members, for those that join, and a spare port. Nothing runs until `start`."""
+    """Reserves loopback addresses for the nodes n1, n2 and so on. No process runs until `start` is called.
+
+    The first `count` nodes found the cluster, and `joining` further ones may join it. `spare` is one more free address.
+    """
 
     command = NODE
 
@@ -42,6 +45,7 @@ class Nodes:
         self._ports.release()
 
     def start(self, name, *flags):
+        """Start the node `name` with its own directory and addresses, and return without waiting for it."""
         own = [f"--name={name}", f"--data-dir={self.directory / name}"]
         own += [f"--listen-client={self.client[name]}", f"--listen-peer={self.peer[name]}"]
         if name in self.names and "--join" not in flags:
@@ -56,21 +60,23 @@ class Nodes:
 
     @contextlib.contextmanager
     def running(self, name, *flags):
-        """Run a node during the block, and give a client of it. It answers, though perhaps without a leader."""
+        """Run a node during the block, and yield a client of it. The node answers, though perhaps without a leader."""
         self.start(name, *flags)
         until(lambda: http(self.client[name], "/version")[0] == 200, f"an answer of {name}")
-        with raftkv.Client(self.client[name], timeout=30) as client:  # a client that was refused would back off
+        # The client is created only now, because a client whose connection was refused would back off.
+        with raftkv.Client(self.client[name], timeout=30) as client:
             yield client
         self.stop(name)
 
     def refusal(self, name, *flags):
-        """Start a node that must end with an error, and return what it has said."""
+        """Start a node that must exit with code 1, and return its output."""
         (self.directory / f"{name}.log").unlink(missing_ok=True)
         self.start(name, *flags)
         assert self.processes[name].wait(60) == 1, self.log(name)
         return self.log(name)
 
     def stop(self, name):
+        """Send SIGTERM to the node, and assert that it exits with code 0."""
         self.processes[name].terminate()
         assert self.processes[name].wait(30) == 0, self.log(name)
 
@@ -89,7 +95,7 @@ class Nodes:
 
 
 def facts(cluster, name, event=None):
-    """The lines of a node's log, parsed: all, or those of one event. `cluster` is `Nodes` or a local cluster.
+    """Return the parsed lines of a node's log, or only those of `event`. `cluster` is `Nodes` or a local cluster.
 
     A node writes its log in a thread, so a line can appear after the response or status that it explains. Wait for the
     line, or stop the node first.
@@ -101,7 +107,7 @@ def facts(cluster, name, event=None):
 
 
 def wait_replaceable(nodes: Nodes, name: str) -> None:
-    """Wait until the others have met the new store of `name`. Until the leader has, it refuses `member replace`."""
+    """Wait until the other nodes have seen that `name` has new data. Before that, the leader refuses `member replace`."""
     for other in nodes.processes.keys() - {name}:
         with raftkv.Client(nodes.client[other], timeout=30, discover="none") as client:
             until(lambda: any(each.name == name and each.standing for each in client.cluster.members()))
@@ -113,6 +119,7 @@ def wait_voters(client, count):
 
 
 def votes(client, name):
+    """Return whether `name` is a member and no learner."""
     return any(member.name == name and not member.is_learner for member in client.cluster.members())
 
 
@@ -131,7 +138,7 @@ def http(address, path, body=None, *, token=None):
 
 
 def metric(address, name, **labels):
-    """The sum of a metric's samples that have these labels."""
+    """Return the sum of a metric's samples that have these labels."""
     status, page = http(address, "/metrics")
     assert status == 200, page
     samples = [each for family in text_string_to_metric_families(page) for each in family.samples]

@@ -35,6 +35,6 @@ def starting_nodes(*, patient: bool) -> Iterator[None]:
 
 
 def make_sdk_patient(patch: pytest.MonkeyPatch) -> None:
-    """Give a node 4 s before the clients in this process leave it, or give up what they do on their way out."""
+    """Raise the SDK's limits for a silent node, and for its cleanup on closing, to 4 s in this process."""
     for name in _SDK_LIMITS:
         patch.setattr(f"raftkv.client.{name}", 4.0)

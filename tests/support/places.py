@@ -1,4 +1,8 @@
-"""How each place of cluster/ starts a node: the command and the environment, as the place reads them from its files."""
+"""Works out the command and the environment with which Kubernetes, Docker Compose and systemd would start a node.
+
+The files in cluster/ and the documentation are the real ones. The three tools do not run: this module imitates how they
+read those files. `first_start` adds what the documentation tells an operator to set for a new cluster.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +31,14 @@ NAMESPACE = "default"
 
 @dataclass(frozen=True)
 class Start:
-    """One start of a node."""
+    """The command and the environment of one start of a node."""
 
     command: tuple[str, ...]
     environment: Mapping[str, str]
 
 
 def kubernetes() -> dict[str, dict[str, Any]]:
-    """The manifests, by kind and name: "Service/raftkv"."""
+    """Return the manifests by kind and name, such as "Service/raftkv"."""
     documents = list(yaml.safe_load_all(KUBERNETES.read_text()))
     found = {f"{each['kind']}/{each['metadata']['name']}": each for each in documents}
     assert len(found) == len(documents)
@@ -42,13 +46,13 @@ def kubernetes() -> dict[str, dict[str, Any]]:
 
 
 def container() -> dict[str, Any]:
-    """The one container of the StatefulSet's pods."""
+    """Return the only container of the StatefulSet's pods."""
     [only] = kubernetes()["StatefulSet/raftkv"]["spec"]["template"]["spec"]["containers"]
     return only  # type: ignore[no-any-return]
 
 
 def pod(ordinal: int, *, first_start: bool = False) -> Start:
-    """What the kubelet runs in a pod of the StatefulSet."""
+    """Return what the kubelet runs in a pod of the StatefulSet."""
     facts = {"metadata.name": f"raftkv-{ordinal}", "metadata.namespace": NAMESPACE}
     environment: dict[str, str] = {}
     for variable in container()["env"]:
@@ -65,7 +69,7 @@ def pod(ordinal: int, *, first_start: bool = False) -> Start:
 
 
 def service(name: str, *, first_start: bool = False) -> Start:
-    """What Docker runs for a service of the compose file."""
+    """Return what Docker runs for a service of the compose file."""
     state = _from_readme(r"FIRST_START=(\w+) docker compose") if first_start else r"\1"
     text = re.sub(r"\$\{FIRST_START:-(\w+)\}", state, COMPOSE.read_text())
     assert "$" not in text, "compose would replace other variables, which this does not"
@@ -75,7 +79,7 @@ def service(name: str, *, first_start: bool = False) -> Start:
 
 
 def production_commands() -> dict[str, list[str]]:
-    """The blocks of commands on the production page, by heading and without their prompts."""
+    """Return the blocks of commands on the production page, by heading and without their prompts."""
     return commands_of(PRODUCTION)
 
 
@@ -89,7 +93,7 @@ def commands_of(page: Path) -> dict[str, list[str]]:
 
 
 def machine(number: int, *, first_start: bool = False) -> Start:
-    """What systemd runs on the first, second, … machine of the production page, if the machines have host names."""
+    """Return what systemd runs on machine `number` of the production page. Machines after the third join the cluster."""
     page = PRODUCTION.read_text()
     lines = [line.partition("=")[::2] for line in UNIT.read_text().splitlines()]
     environment = dict(value.replace("%S", "/var/lib").split("=", 1) for key, value in lines if key == "Environment")
@@ -109,7 +113,7 @@ def machine(number: int, *, first_start: bool = False) -> Start:
 
 
 def _from_readme(pattern: str) -> str:
-    """What the operator types for the first start: the group of `pattern` in the README."""
+    """Return the group of `pattern` in the README, where the pattern must match exactly once."""
     [found] = re.findall(pattern, README.read_text())
     return str(found)
 

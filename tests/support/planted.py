@@ -1,4 +1,4 @@
-"""A user's files with tempting names, which raftkv must leave as they are."""
+"""Plants a user's files whose names resemble raftkv's own, to show that raftkv neither changes nor deletes them."""
 
 import os
 import stat
@@ -64,6 +64,7 @@ class Planted:
         self._facts.setdefault(path, _facts_of(path))
 
     def assert_intact(self):
+        """Assert that every planted file and folder still has its mode and its content."""
         assert {path: _facts_of(path) for path in self._facts} == self._facts
 
     def others(self):
@@ -71,6 +72,7 @@ class Planted:
         return sorted(str(path.relative_to(self.root)) for path in self.root.rglob("*") if path not in self._facts)
 
     def assert_alone(self):
+        """Assert that the planted files are intact, and that the directory contains nothing else."""
         self.assert_intact()
         assert self.others() == []
 

@@ -74,9 +74,10 @@ def _end(*sockets: socket.socket) -> None:
 
 
 class AnswerLost(_Forwarder):
-    """Once `request` has passed to the node, nothing comes back.
+    """Forwards everything until the bytes `request` have passed to the node, and drops all answers from then on.
 
-    Connections are then `closed`, as when the node is killed, or else silent, as when it is frozen.
+    With `closed`, the connections are then closed, as when the node is killed. Otherwise they are silent, as when it is
+    frozen.
     """
 
     def __init__(self, address: str, request: bytes, *, closed: bool) -> None:
@@ -159,7 +160,7 @@ class _PeerProxy(Proxy):
         return self.links.get(self._owner(port), self.link)
 
     def _owner(self, port: int) -> str:
-        """The node whose process has a socket with this local port; "" if there is none."""
+        """Return the node whose process has a socket with this local port, or "" if there is none."""
         suffix = f":{port:04X}"
         rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
         sockets = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(suffix)}

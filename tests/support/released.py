@@ -29,7 +29,9 @@ WITH_ADAPTERS = RELEASED[RELEASED.index("0.4.0") :]
 
 
 def as_params(versions: list[str]) -> list[Any]:
-    """The gate tests only the oldest and the last of them, so that a release does not make it slower."""
+    """Return the versions as parameters of a test. All but the oldest and the newest get the mark `full`, so that a
+    release does not make the gate slower.
+    """
     full_only = versions[1:-1]
     return [pytest.param(each, marks=pytest.mark.full if each in full_only else ()) for each in versions]
 
@@ -42,7 +44,7 @@ class Release:
 
     @property
     def command(self) -> tuple[str, ...]:
-        """What runs a node of it; `-P` keeps the current directory, which may hold today's code, off the path."""
+        """The command that runs a node of this release. `-P` keeps today's code in the current directory off the path."""
         return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-m", "raftkv", "node")
 
     @property
@@ -54,7 +56,8 @@ class Release:
         """Run Python with this release as its `raftkv`, and return what it prints."""
         words = [str(python), "-P", *map(str, arguments)]
         variables = environment(PYTHONPATH=str(self.directory))
-        variables.pop("PYTHONDONTWRITEBYTECODE", None)  # or each later process would compile the release again
+        # Without cached bytecode, each later process would compile the release again.
+        variables.pop("PYTHONDONTWRITEBYTECODE", None)
         done = subprocess.run(words, env=variables, capture_output=True, text=True, timeout=100, check=False)
         assert done.returncode == 0, f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
@@ -65,12 +68,12 @@ TODAY = Release(ROOT)
 
 @functools.cache
 def surface_of(release: Release) -> dict[str, Any]:
-    """What tests/released/surface.py says about a version."""
+    """Return the description of a release's public interface that tests/released/surface.py prints."""
     return dict(json.loads(release.run(ROOT / "tests/released/surface.py")))
 
 
 def public_names(release: Release) -> list[str]:
-    """The dotted paths of all that a version exports."""
+    """Return the dotted paths of all that a release exports."""
     return [fact.split()[0] for fact in surface_of(release)["offers"] if fact.endswith(" can be imported")]
 
 
@@ -94,7 +97,8 @@ def extract(version: str, directory: Path, *paths: str) -> None:
 def unpack(version: str, directory: Path) -> Release:
     """Take a version's package out of the repository, and the file that names its entry points."""
     extract(version, directory, "raftkv", "pyproject.toml")
-    # The commands of 0.2.0 to 0.4.0 hide their arguments with it. Installed, it would also rename Celery's processes.
+    # The commands of 0.2.0 to 0.4.0 need setproctitle to hide their arguments. They get a stub, because the real
+    # package would also rename Celery's processes.
     (directory / "setproctitle.py").write_text("def setproctitle(title): pass\n")
     release = Release(directory)
     # This also compiles a node's modules once. Otherwise each of the first nodes would do it.
@@ -106,7 +110,8 @@ def unpack(version: str, directory: Path) -> Release:
 def unpack_once(version: str, factory: pytest.TempPathFactory) -> Release:
     """Unpack a version for all tests of this run, which must not change its files."""
     base = factory.getbasetemp()
-    if base.name.startswith("popen-gw"):  # the processes of `-n` share it, so that it is compiled only once
+    # The workers of `-n` share one copy, so that it is compiled only once.
+    if base.name.startswith("popen-gw"):
         base = base.parent
     directory, done = base / f"raftkv-{version}", base / f"raftkv-{version}.done"
     with (base / f"raftkv-{version}.lock").open("w") as lock:

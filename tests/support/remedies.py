@@ -11,17 +11,21 @@ from tests.support.waiting import until
 
 
 class Operator:
-    """`wait` is like `until`, for a cluster in virtual time."""
+    """Runs the real `raftkv doctor`, and carries out the remedies exactly as it prints them.
+
+    `wait` polls a condition. For a cluster in virtual time, pass a replacement for `until`.
+    """
 
     def __init__(self, endpoints, wait=until):
         self.endpoints, self._wait = list(endpoints), wait
         self.findings = {}
-        """By name, as of doctor's last run."""
+        """The findings of doctor's last run, by name."""
 
     def ask(self, *words):
         return ask_raftkv(",".join(self.endpoints), *words)
 
     def examine(self):
+        """Run doctor, and return its findings by name."""
         self.findings = {each["name"]: each for each in json.loads(self.ask("doctor", "-o", "json")[1])["findings"]}
         return self.findings
 
@@ -44,6 +48,7 @@ class Operator:
         return out + error
 
     def compact(self):
+        """Follow a remedy that says to look up the latest revision and to compact the history up to it."""
         statuses = json.loads(self.run("endpoint status"))
         self.run("compact", REVISION=max(each["Status"]["header"]["revision"] for each in statuses))
 

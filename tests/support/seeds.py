@@ -12,7 +12,8 @@ from tests.simulator.run import Report, run_seed
 from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "sim" / "regressions"
-# These seeds predate the write that saves a conf change's commit index. With it, each would play another run.
+# These seeds found their bugs without the write that saves a conf change's commit index. That write would make each of
+# them play another run, so `replay` turns it off.
 _WITHOUT_SAVED_COMMIT = {7105320, 7511319, 8002504, 8014214, 9000064, 183738749, 532261606, 532263113}
 
 

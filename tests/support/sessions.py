@@ -1,4 +1,4 @@
-"""The session stream of a node, without the SDK."""
+"""A client that speaks the protocol of a node's session stream directly, without the SDK."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ class Talk:
     async def ask(
         self, method: session_pb2.SessionMethod.ValueType, payload: bytes, **fields: Any
     ) -> session_pb2.SessionResponse:
+        """Send one request, and return its response."""
         request = session_pb2.SessionRequest(id=self._next, method=method, payload=payload, timeout_ms=20_000, **fields)
         self._next += 1
         await self._call.write(session_pb2.SessionRequests(requests=[request]).SerializeToString())
@@ -28,12 +29,14 @@ class Talk:
         return response
 
     async def open(self, ttl_ms: int = 0) -> int:
+        """Open a session, and return its ID."""
         payload = state_pb2.SessionOpen(ttl_ms=ttl_ms).SerializeToString()
         opened = await self.ask(session_pb2.SESSION_METHOD_OPEN, payload)
         session: int = state_pb2.SessionOpened.FromString(opened.payload).session
         return session
 
     async def put(self, key: str, session: int, seq: int) -> session_pb2.SessionResponse:
+        """Put `key` as request number `seq` of `session`, acknowledging no earlier request."""
         payload = kv_pb2.PutRequest(key=key.encode(), value=b"v").SerializeToString()
         return await self.ask(
             session_pb2.SESSION_METHOD_PUT, payload, session=session, seq=seq, first_incomplete=1 if seq else 0
@@ -45,6 +48,7 @@ class Talk:
 
 
 def revision_of(response: session_pb2.SessionResponse) -> int:
+    """Return the revision of a put, which must have succeeded."""
     assert response.WhichOneof("result") == "payload", response
     revision: int = kv_pb2.PutResponse.FromString(response.payload).header.revision
     return revision

@@ -33,6 +33,7 @@ class SharedClusters:
         self._running: dict[bool, _Running] = {}
 
     def get(self, is_for_failover: bool, nodes: int) -> LocalCluster:
+        """Return the cluster of this kind, and start it if it does not run."""
         if is_for_failover not in self._running:
             stack = contextlib.ExitStack()
             self._running[is_for_failover] = _Running(stack.enter_context(_running_cluster(nodes=nodes)), stack)
@@ -40,6 +41,7 @@ class SharedClusters:
         return self._running[is_for_failover].cluster
 
     def end_test(self) -> None:
+        """Stop each cluster that no test has used for `idle_s` seconds."""
         now = time.monotonic()
         for kind, running in list(self._running.items()):
             if running.idle_since is None:

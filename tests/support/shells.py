@@ -44,7 +44,8 @@ if first:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [first])
     os.kill(os.getpid(), first)
 """
-# `raftkv cron` starts its next run as soon as it is done with the first.
+# Every script begins with this prologue, which records the pids and the lock's key. A second run only writes the file
+# `code`, because `raftkv cron` starts its next run as soon as it is done with the first.
 _PROLOGUE = """
 if test -e runner; then echo next run > code; exit; fi
 echo $PPID > runner; echo $$ > script.pid; echo "$RAFTKV_LOCK_KEY" > key
@@ -67,7 +68,8 @@ class Shell:
 
     def command(self, script: str, *options: str, grace="10m", ttl="60s", runner="lock", interpreter="sh") -> str:
         """Save the script, and return the command line that runs it."""
-        (self.folder / "script").write_text(f"{_PROLOGUE}{script}\nexit $?\n")  # `exit` prevents an implicit `exec`
+        # The final `exit` keeps the shell from replacing itself with the script's last command.
+        (self.folder / "script").write_text(f"{_PROLOGUE}{script}\nexit $?\n")
         if runner == "watch":
             options += (f"--rev={self.client.put(self.name, '').revision}",)
         else:
@@ -75,6 +77,9 @@ class Shell:
         return shlex.join(["./raftkv", runner, self.name, *options, "--", interpreter, "script"])
 
     def start(self, script: str, in_terminal: bool, *options: str, **how: str) -> None:
+        """Run the script under raftkv in a new shell. raftkv's exit code goes to the file `code`, and its errors to
+        `stderr`.
+        """
         command = self.command(script, *options, **how)
         line = f"trap : INT HUP; {{ trap : INT HUP; {command} 2> stderr; echo $? > code; }} | ./step neighbour"
         self.open("sh", "-c", line, in_terminal=in_terminal)
@@ -101,7 +106,9 @@ class Shell:
         self.terminal.close()
 
     def _kill_processes(self) -> int:
-        """Kill what the shell has started. Only the working directory is common to all of it."""
+        """Kill every process whose working directory is `folder`, which is all that they share, and return their
+        number.
+        """
         count = 0
         for pid in psutil.pids():
             with contextlib.suppress(psutil.Error):
@@ -117,33 +124,41 @@ class Shell:
         """Cause the `loss` of the lock, or send a signal by the way that it usually takes."""
         runner = self.runner().pid
         if self.in_terminal and how in ("SIGINT", "SIGHUP"):
-            time.sleep(0.1)  # raftkv takes a process group that is as new as the signal for the script's cleanup
+            # raftkv would mistake a process group that is as new as the signal for the script's cleanup.
+            time.sleep(0.1)
         if how == "loss":
             self.client.revoke_lease(self.client.get(self.read("key")).lease)
         elif how == "SIGINT" and self.in_terminal:
             self.type("\x03")
         elif how == "SIGHUP" and self.in_terminal:
-            os.killpg(os.getpgid(runner), signal.SIGHUP)  # as a login shell does when its terminal closes
+            # A login shell does this when its terminal closes.
+            os.killpg(os.getpgid(runner), signal.SIGHUP)
         else:
             os.kill(runner, signal.Signals[how])
 
     def peek(self, name: str) -> str:
+        """Return the text of a file in the folder, or "" if it does not exist yet."""
         path = self.folder / name
         return path.read_text().strip() if path.exists() else ""
 
     def read(self, name: str) -> str:
+        """Wait until a file in the folder has text, and return it."""
         return until(lambda: self.peek(name), name)
 
     def pid(self, name: str = "step") -> int:
+        """Wait until the step `name` has started, and return its pid."""
         return int(self.read(f"{name}.pid"))
 
     def signals(self, name: str = "step") -> list[str]:
+        """Return the names of the signals that the step `name` has received so far."""
         return self.peek(f"{name}.signals").split()
 
     def end(self, name: str = "step") -> None:
+        """Let the step `name` finish."""
         (self.folder / f"{name}.end").touch()
 
     def runner(self) -> psutil.Process:
+        """Return the raftkv process that runs the script."""
         return psutil.Process(int(self.read("runner")))
 
     def locks(self) -> list[str]:
@@ -158,6 +173,7 @@ class Shell:
         return not self.peek("code")
 
     def fate(self, name: str = "step") -> str:
+        """Return whether the step still runs, has finished its cleanup, or was killed with or without raftkv's warning."""
         if runs(self.pid(name)):
             return "runs"
         if (self.folder / f"{name}.clean").exists():

@@ -23,11 +23,13 @@ FREEZER = (sys.executable, "-P", str(Path(__file__).with_name("freezer.py")))
 
 
 def clock_time(moment: float) -> str:
-    """In UTC, like the logs of the nodes."""
+    """Format a time in UTC, like the logs of the nodes."""
     return f"{time.strftime('%H:%M:%S', time.gmtime(moment))}.{int(moment % 1 * 1000):03}"
 
 
 class Stalls:
+    """The plugin, which starts the freezer and adds the freezes during a failed test to that test's report."""
+
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self._test_began = 0.0

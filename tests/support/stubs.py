@@ -13,14 +13,19 @@ from raftkv.rpc.limits import Limits
 
 
 def channel_to(address: str, *, virtual: bool) -> tuple[Any, dict[str, bool]]:
-    """An asyncio channel, and the options with which a call waits for it to connect. grpcio has no virtual time."""
+    """Return an asyncio channel, and the options with which a call waits for it to connect.
+
+    In virtual time the channel is raftkv's own, because grpcio cannot run there.
+    """
     if virtual:
         return Channel(address, Limits(keepalive_s=3600)), {}
     return grpc.aio.insecure_channel(address), {"wait_for_ready": True}
 
 
 def stub(module, channel) -> SimpleNamespace:
-    """The methods of the one service in `module`, on a blocking or an asyncio channel: `stub(kv_pb2, channel).Put`."""
+    """Return the methods of the only service in `module`, for a blocking or an asyncio channel: `stub(kv_pb2,
+    channel).Put`.
+    """
     (service,) = module.DESCRIPTOR.services_by_name.values()
     methods = {}
     for method in service.methods:

@@ -1,4 +1,4 @@
-"""The data directories that a lost cluster leaves behind, made without running a node."""
+"""Builds the data directories that a lost cluster leaves behind. The storage is the real one, but no node runs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TOKEN = "raftkv-cluster"
 
 @contextmanager
 def started(data_dir: Path, name: str, members: dict[str, str] | None = None) -> Iterator[NodeStorage]:
-    """As `raftkv node` opens it."""
+    """Open a data directory as `raftkv node` does, and create it if it is missing."""
     cluster = CLUSTER if members is None else members
     node = NodeConfig(name=name, data_dir=data_dir, listen_peer=cluster[name], initial_cluster=cluster)
     with closing(NodeStorage(node)) as storage, closing(storage.log):
@@ -32,16 +32,22 @@ def started(data_dir: Path, name: str, members: dict[str, str] | None = None) ->
 
 
 def entry(index: int, term: int, *requests: tuple[CommandKind, Any]) -> Entry:
+    """Return a log entry with these commands, or an empty entry if there are none."""
     commands = tuple(Command(seq, kind, r.SerializeToString()) for seq, (kind, r) in enumerate(requests))
     return Entry(index, term, EntryKind.NORMAL, encode_batch([Group(1, 1, commands)]) if requests else b"")
 
 
 def put(index: int, term: int = 1) -> Entry:
+    """Return an entry that puts the key `k<index>`, with three digits. The value is the index and 300 zero bytes."""
     return entry(index, term, (CommandKind.PUT, PutRequest(key=b"k%03d" % index, value=b"%d" % index + bytes(300))))
 
 
 def history(name: str, last: int, term: int = 1) -> list[Entry]:
-    """A leader's first entry, the node's published attributes, a session, a lease, a member change, and puts."""
+    """Return a log of `last` entries, of which those from index 6 on are puts in `term`.
+
+    The first five are a leader's empty entry, the node's attributes, a session with a lease, a conf change, and a
+    malformed entry.
+    """
     published = MemberAttributes(
         id=7, name=name, peer_urls=[f"http://{CLUSTER[name]}"], client_urls=["http://127.0.0.1:9"]
     )
@@ -60,7 +66,10 @@ def history(name: str, last: int, term: int = 1) -> list[Entry]:
 def survivor(
     data_dir: Path, name: str, entries: Sequence[Entry], *, applied: int, commit: int, cut_at: int = 0
 ) -> Path:
-    """The data directory of a node that had applied `applied` entries and knew that `commit` were committed."""
+    """Create the data directory of a node that has applied `applied` entries and knows that `commit` are committed.
+
+    With `cut_at`, the log is compacted up to that index.
+    """
     with started(data_dir, name) as storage:
         for each in entries:
             storage.log.append(HardState(each.term, 0, min(commit, each.index - 1)), [each])
@@ -78,6 +87,7 @@ def config(data_dir: Path, **settings: Any) -> RecoverConfig:
 
 
 def files(directory: Path) -> dict[Path, tuple[str, int]]:
+    """Return the hash and the modification time of everything in a directory, to show later that nothing has changed."""
     return {
         path: (hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "", path.stat().st_mtime_ns)
         for path in [directory, *directory.rglob("*")]
@@ -85,5 +95,6 @@ def files(directory: Path) -> dict[Path, tuple[str, int]]:
 
 
 def newest_entry(old: Path) -> None:
+    """Damage the entry with index 30 in the log of the data directory `old`."""
     file = newest_log_file(old / "log")
     flip(file, place(file, b"30" + bytes(300)) + 100)

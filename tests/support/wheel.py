@@ -27,7 +27,7 @@ def install_wheel(folder: Path) -> None:
 
 
 def _link(requirements: list[str], site: Path, extras: frozenset[str] = frozenset()) -> None:
-    """Lend these distributions, and those that they require, from the environment of the tests."""
+    """Link these distributions, and those that they require, from the environment of the tests into `site`."""
     for requirement in map(Requirement, requirements):
         if requirement.marker and not any(requirement.marker.evaluate({"extra": each}) for each in {"", *extras}):
             continue

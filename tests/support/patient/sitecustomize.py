@@ -12,6 +12,8 @@ SOURCE = os.path.realpath(f"{__file__}/../../../../raftkv") + os.sep
 
 
 def wait_for_the_leader(module):
+    """Keep a follower's election timeout at `PATIENCE_TICKS` or more."""
+
     def at_least_patient(method):
         def call(self, *arguments):
             method(self, *arguments)
@@ -24,6 +26,7 @@ def wait_for_the_leader(module):
 
 
 def wait_for_the_followers(module):
+    """Make a leader wait `PATIENCE_TICKS` longer before it steps down for lack of a quorum."""
     module._quorum_timeout = lambda raft: raft.config.election_ticks + PATIENCE_TICKS
 
 
@@ -31,6 +34,8 @@ PATCHES = {"raftkv.raft.election_timeout": wait_for_the_leader, "raftkv.raft.lea
 
 
 class Patcher:
+    """An import hook that applies `PATCHES` to the modules of this checkout, but not to those of an earlier release."""
+
     @staticmethod
     def find_spec(name, path, target=None):
         spec = PathFinder.find_spec(name, path) if name in PATCHES else None

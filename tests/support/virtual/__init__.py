@@ -1,5 +1,8 @@
 """Real nodes in one process, with disks in memory, in virtual time. A seed determines the run.
 
+Raft, the state machine, the services and the SDK are the real code. The clocks, the event loops, the threads, the
+network, LevelDB, the transfer of snapshots and the hashing of passwords are fakes. There is no TLS.
+
 async def test_something(virtual: Cluster) -> None:  # with this fixture, the test runs in virtual time
     await virtual.start(3)
     async with virtual.client() as client:

@@ -1,4 +1,8 @@
-"""Nodes in virtual time: `assembly.Node` with an `Environment` of the seed, started and stopped as by a process."""
+"""A cluster in virtual time. Each member runs the real `assembly.Node` on a fake event loop, disk and network.
+
+The members are called n1, n2 and so on. The member n1 listens on 127.0.0.1, n2 on 127.0.0.2, and so on, with port 2379
+for clients and 2380 for peers. No real socket is connected.
+"""
 
 from __future__ import annotations
 
@@ -58,17 +62,19 @@ class LogWriter(RaftLogWriter):
 
 
 class SlowReceiver(Receiver):
+    """Delays each snapshot by up to 0.1 s, which stands for its transfer and for the worker process that loads it."""
+
     async def snapshot(self, call: Any) -> None:
         self._check_caller(call)
-        await asyncio.sleep(running().scheduler.random.uniform(0, 0.1))  # for the transfer and the worker process
+        await asyncio.sleep(running().scheduler.random.uniform(0, 0.1))
         await super().snapshot(call)
 
 
 class Member:
-    """One member, across its processes."""
+    """One member of the cluster. Its configuration and its disk outlast the processes that run it."""
 
     loop: Loop
-    """That of the latest process. `loop.stall` freezes the process."""
+    """The event loop of the latest process. `loop.stall` freezes the process."""
     node: Node
     """The parts of the latest process. A member that is still joining has none."""
 
@@ -92,6 +98,7 @@ class Member:
         return Storage(self.config, self.disk, join_info)
 
     def environment(self) -> Environment:
+        """Return the clocks, randomness, threads and connections that a node gets in place of the real ones."""
         cluster, clock = self.cluster, self.loop.time
         return Environment(
             clock=clock,
@@ -128,6 +135,7 @@ class Member:
         asyncio._set_running_loop(caller)
 
     def set_data_aside(self, facts: Any) -> None:
+        """Replace the disk with an empty one that knows how to rejoin, as a node does with data that it cannot use."""
         disk = self.new_disk()
         self.disk = replace(disk, join_info=JoinInfo.from_facts(facts), awaiting_store=disk.id.id)
 
@@ -137,7 +145,8 @@ class Member:
     def _open(self, join_info: JoinInfo | None) -> None:
         config, loop, network = self.config, self.loop, self.cluster.network
         storage = self._storage = self.open_storage(join_info)
-        storage.exit_fatal = loop.fail  # instead of ending the test's own process
+        # A fatal error of the storage must end the run, and not the test's own process.
+        storage.exit_fatal = loop.fail
         node = self.node = Node(config, self.environment(), storage, NodeTls(config))
         node.on_must_restart = self._request_stop
         loop.spawn(self._serve(node))
@@ -158,6 +167,7 @@ class Member:
         self.cluster.scheduler.at(self.cluster.scheduler.now, self._exit_or_restart, reason)
 
     def _exit_or_restart(self, reason: str) -> None:
+        """End a process that has stopped, and start a new one if the node itself has asked for the restart."""
         self.end_process(keeps_state=True)
         if not self._is_stop_wanted:
             if reason == OUTDATED and self.node.raft.log.last == 0:
@@ -190,7 +200,7 @@ class Member:
         await asyncio.sleep(0.0001)
 
     def end_process(self, keeps_state: bool) -> None:
-        """Never call this in a task."""
+        """Discard the process and break its connections. This unwinds its tasks, so never call it in a task."""
         storage, self._storage = self._storage, None
         if storage is not None:
             self.disk = storage.left_behind(keeps_state=keeps_state)
@@ -273,8 +283,10 @@ class Cluster:
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
         sys.set_asyncgen_hooks(None, _on_virtual_loops(lambda _: None, Loop.close_generator))
 
-        patch.setattr(stand_in, "_start", _on_virtual_loops(stand_in._start, lambda *_: None))  # a real thread
-        patch.setattr(unexpected, "_log_by_error_id", {})  # or its rate limit would hide what an earlier run has logged
+        # The SDK's stand-in is a real thread, which cannot run in virtual time.
+        patch.setattr(stand_in, "_start", _on_virtual_loops(stand_in._start, lambda *_: None))
+        # Otherwise the rate limit for unexpected errors would hide an error that an earlier run has logged too.
+        patch.setattr(unexpected, "_log_by_error_id", {})
         stack.callback(structlog.configure, **structlog.get_config())
         structlog.configure(processors=[self._log], wrapper_class=structlog.make_filtering_bound_logger(0))
         handler = logging.Handler(logging.ERROR)
@@ -283,13 +295,16 @@ class Cluster:
         return self
 
     def _log_of_rpc(self, record: logging.LogRecord) -> None:
+        """End the run if the gRPC layer of a node logs an exception."""
         loop = asyncio._get_running_loop()
         if record.exc_info and any(loop is getattr(member, "loop", self) for member in self.members):
             loop.fail(record.exc_info[1])
 
     def _log(self, logger: object, level: str, fields: Any) -> Any:
+        """Add a node's log line to the scheduler's trace instead of printing it. An internal error ends the run."""
         if isinstance(loop := asyncio._get_running_loop(), Loop):
-            fields.pop("since", None)  # the real time
+            # This field has the real time, which would make the traces of one seed differ.
+            fields.pop("since", None)
             if fields["event"] == "internal_error":
                 loop.fail(fields["exc_info"])
             self.scheduler.note(loop.name, fields.pop("event"), fields)

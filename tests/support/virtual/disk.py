@@ -1,4 +1,7 @@
-"""A node's storage in memory."""
+"""A node's storage in memory. The state machine is the real one, but LevelDB and all files are fakes.
+
+The fake disk is never full, and its state database reports a size of 0.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,8 @@ from tests.support.virtual.loop import running
 
 
 class Log(SimLog):
+    """The simulator's Raft log in memory, with the further methods that a whole node calls."""
+
     def save_history(self, history: bytes) -> None:
         self.history = history
 
@@ -82,7 +87,7 @@ class State(MemoryStore):
 
 @dataclass
 class Disk:
-    """What outlasts a process."""
+    """Everything of a member that outlasts its process."""
 
     id: Store
     log: Log = field(default_factory=lambda: Log(ConfState(voters=())))
@@ -102,7 +107,7 @@ class Disk:
 
 
 class Storage(NodeStorage):
-    """An open `Disk`."""
+    """The real `NodeStorage`, opened on a `Disk` instead of a data directory."""
 
     def __init__(self, config: NodeConfig, disk: Disk, join_info: JoinInfo | None = None) -> None:
         self._config, self._disk, self.directory = config, disk, config.data_dir
@@ -189,6 +194,8 @@ class Sender(SnapshotSender):
 
 
 class Receiver(SnapshotReceiver):
+    """Installs the state that a `Sender` has sent in one message."""
+
     async def snapshot(self, call: Any) -> None:
         sender = self._check_caller(call)
         term, file = await call.read()

@@ -31,6 +31,8 @@ served_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("serve
 
 
 class Network:
+    """The links between all simulated processes, which are identified by their names. Its fields inject faults."""
+
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.delay_s = 0.001  # the longest ordinary delay
@@ -75,6 +77,7 @@ class Network:
         self._cut_until.clear()
 
     def arrival(self, source: str, target: str) -> float:
+        """Return the time at which a packet that is sent now arrives."""
         share = self.scheduler.random.random()
         delay_s = self.delay_s * (share * 30 if share > 0.99 and self.has_spikes else share)
         return max(self.scheduler.now, self._cut_until.get((source, target), 0)) + delay_s
@@ -85,6 +88,7 @@ class Network:
             end.sever()
 
     def sever_all(self, loop: Loop) -> None:
+        """Break all connections of one process."""
         for end in [end for end in self.ends if end.loop is loop]:
             end.sever()
 
@@ -212,13 +216,16 @@ class End:
         network.ends[self] = None
 
     def transmit(self, on_arrival: Callable[..., object], *args: Any) -> None:
+        """Send a packet, whose arrival calls `on_arrival(*args)` in the process of the other end."""
         if self.final_status is None and not self.loop.is_dead:
             self._unsent.append((on_arrival, args))
             if len(self._unsent) == 1:
                 self._send(RETRANSMIT_S)
 
     def _send(self, timeout_s: float) -> None:
-        """As in TCP, a lost packet holds up the later ones, and is sent again after ever longer pauses."""
+        """Send the queued packets. As in TCP, a lost packet holds up the later ones, and is resent after growing
+        pauses.
+        """
         network, other, scheduler = self._network, self.other, self._network.scheduler
         link = (self.loop.name, other.loop.name)
         is_lost = link in network.loss and scheduler.random.random() < network.loss[link]
