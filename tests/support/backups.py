@@ -10,6 +10,7 @@ from raftkv.local.layout import Layout
 from tests.support.commands import call_raftkv
 
 BUMP = 1_000_000_000
+"""The amount by which a restore raises the revision by default."""
 
 
 def offline(*words: object) -> str:

@@ -32,7 +32,10 @@ def import_modules(kind: str) -> None:
 
 
 def serve() -> tuple[dict, list[int]]:
-    """Fork for each request. Return the request and its descriptors in the fork, once the test process is its parent."""
+    """Fork for each request.
+
+    In the fork, return the request and its descriptors once the test process is the parent.
+    """
     requests = socket.socket(fileno=os.dup(0))
     with requests:
         requests.send(b"ready")

@@ -206,7 +206,7 @@ class Forks:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        """Start the servers before the fixtures, so that no test waits for them or finds them among its new children."""
+        """Start the servers before the fixtures, so that no test waits for them or takes them for its children."""
         marks = {mark.name for mark in item.iter_markers()}
         if "integration" not in marks or marks & {"real_starts", "full"}:
             return

@@ -107,7 +107,7 @@ def facts(cluster, name, event=None):
 
 
 def wait_replaceable(nodes: Nodes, name: str) -> None:
-    """Wait until the other nodes have seen that `name` has new data. Before that, the leader refuses `member replace`."""
+    """Wait until the others have seen that `name` has new data. Before that, the leader refuses `member replace`."""
     for other in nodes.processes.keys() - {name}:
         with raftkv.Client(nodes.client[other], timeout=30, discover="none") as client:
             until(lambda: any(each.name == name and each.standing for each in client.cluster.members()))

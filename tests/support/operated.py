@@ -88,7 +88,7 @@ class OperatedNodes(Nodes):
         self.recover_from([shutil.move(self.directory / name, self.directory / f"old-{name}") for name in survivors])
 
     def recover_from(self, old: list[Path], *options: str) -> None:
-        """Kill all nodes, give each founder new data with `raftkv recover` from the directories `old`, and start them."""
+        """Kill all nodes, run `raftkv recover` on the directories `old` for each founder, and start the founders."""
         self.down()
         for name in self.names:
             shutil.rmtree(self.directory / name, ignore_errors=True)
@@ -104,7 +104,7 @@ class OperatedNodes(Nodes):
         return next((each.get("standing", "") for each in self.members(at) if each.get("name") == name), "")
 
     def wait_healthy(self, *names: str) -> None:
-        """Wait until these nodes agree that they are the voters in good standing, and report no error but LOST_WRITES."""
+        """Wait until these nodes agree that they are the healthy voters, and report no error but LOST_WRITES."""
 
         def is_healthy(at: str) -> bool:
             started = [each for each in self.members(at) if "clientURLs" in each]

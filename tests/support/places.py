@@ -93,7 +93,7 @@ def commands_of(page: Path) -> dict[str, list[str]]:
 
 
 def machine(number: int, *, first_start: bool = False) -> Start:
-    """Return what systemd runs on machine `number` of the production page. Machines after the third join the cluster."""
+    """Return what systemd runs on machine `number` of the production page. Machines after the third are joiners."""
     page = PRODUCTION.read_text()
     lines = [line.partition("=")[::2] for line in UNIT.read_text().splitlines()]
     environment = dict(value.replace("%S", "/var/lib").split("=", 1) for key, value in lines if key == "Environment")

@@ -44,7 +44,7 @@ class Release:
 
     @property
     def command(self) -> tuple[str, ...]:
-        """The command that runs a node of this release. `-P` keeps today's code in the current directory off the path."""
+        """The command that runs a node of this release. `-P` keeps the current directory's code off the path."""
         return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-m", "raftkv", "node")
 
     @property

@@ -173,7 +173,7 @@ class Shell:
         return not self.peek("code")
 
     def fate(self, name: str = "step") -> str:
-        """Return whether the step still runs, has finished its cleanup, or was killed with or without raftkv's warning."""
+        """Return whether the step runs, has finished its cleanup, or was killed with or without raftkv's warning."""
         if runs(self.pid(name)):
             return "runs"
         if (self.folder / f"{name}.clean").exists():

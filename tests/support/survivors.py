@@ -87,7 +87,7 @@ def config(data_dir: Path, **settings: Any) -> RecoverConfig:
 
 
 def files(directory: Path) -> dict[Path, tuple[str, int]]:
-    """Return the hash and the modification time of everything in a directory, to show later that nothing has changed."""
+    """Return the hash and the modification time of everything in a directory, to show that nothing changes."""
     return {
         path: (hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "", path.stat().st_mtime_ns)
         for path in [directory, *directory.rglob("*")]

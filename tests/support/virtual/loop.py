@@ -41,6 +41,7 @@ class Scheduler:
         self._failures.append(error)
 
     def run(self, until: asyncio.Future[T], timeout_s: float = math.inf) -> T:
+        """Run the scheduled events until the future is done, and return its result or raise the first failure."""
         deadline = self.now + timeout_s
         while not (self._failures or until.done()):
             assert self._events, "the run waits, but nothing can happen any more"
@@ -66,7 +67,7 @@ class _Handle:
 
 
 class _Task(asyncio.Task):
-    """Sets of tasks are iterated in the order of their hashes, which must not depend on memory addresses."""
+    """A task whose hash is a serial number, so that the order of a set of tasks does not depend on memory addresses."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], loop: Loop, **options: Any) -> None:
         self._serial = next(loop.scheduler.serials)
@@ -139,7 +140,9 @@ class Loop(asyncio.AbstractEventLoop):
                 if handle.callback is not None:
                     handle.context.run(handle.callback, *handle.args)
         finally:
-            self._ready[:0] = ready  # left by a callback that raised; `kill` waits for the tasks that they wake
+            # A callback that raises leaves the later ones unrun. They are kept, because `kill` waits for the tasks that
+            # they wake.
+            self._ready[:0] = ready
 
     @property
     def tasks(self) -> list[asyncio.Task[Any]]:
@@ -147,10 +150,11 @@ class Loop(asyncio.AbstractEventLoop):
         return [task for task in self._tasks if not task.done()]
 
     def stall(self, seconds: float) -> None:
+        """Freeze this process for `seconds`. Its clock goes on, but none of its callbacks runs."""
         self.busy_until = max(self.busy_until, self.scheduler.now + seconds)
 
     def kill(self) -> None:
-        """Stop for good. The tasks are unwound now, or the garbage collector would do it at a time of its own."""
+        """End this process. Its tasks are unwound now, or the garbage collector would do it at a random time."""
         self.is_dead = True
         while self._tasks:
             for task in list(self._tasks):
