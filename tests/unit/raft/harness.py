@@ -1,7 +1,8 @@
-"""A cluster of bare Raft nodes in memory, with disks that lose unsynced writes and a network that a test controls.
+"""A cluster of real `Raft` objects, with a fake disk, network and state machine that a test controls.
 
-Nothing happens by itself. `Cluster.settle` completes all writes and delivers all messages, and `Cluster.tick` lets time
-pass. A node handles a Ready as `raftkv.raft.ready` asks of a driver.
+A disk loses its unfinished writes in a crash, and a state machine is just the list of the applied entries. Nothing
+happens by itself. `Cluster.settle` completes all writes and delivers all messages, and `Cluster.tick` lets time pass. A
+node handles a Ready as `raftkv.raft.ready` asks of a driver.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ class Write:
 
 @dataclass
 class SteppedRaft:
-    """One node: consensus, disk, state machine (the list of all entries applied)."""
+    """One node: a real `Raft`, its disk, and its state machine, which is the list `state` of all applied entries."""
 
     id: NodeId
     disk: FakeDisk
@@ -125,12 +126,15 @@ class SteppedRaft:
     cluster: Cluster
     writes: deque[Write] = field(default_factory=deque)
     state: list[Entry] = field(default_factory=list)
+    # The confirmed reads, each as (context, read index), and the contexts of the reads that Raft has given up.
     reads: list[tuple[int, int]] = field(default_factory=list)
     dropped_reads: list[int] = field(default_factory=list)
     events: list[RaftEvent] = field(default_factory=list)
     up: bool = True
-    slow_disk: bool = False  # writes wait for `persist`
-    slow_apply: bool = False  # committed entries wait for `apply`
+    # With `slow_disk`, writes wait until the test calls `persist`.
+    slow_disk: bool = False
+    # With `slow_apply`, committed entries wait in `unapplied` until the test calls `apply`.
+    slow_apply: bool = False
     unapplied: list[Entry] = field(default_factory=list)
     store: Store = UNKNOWN_STORE
 
@@ -144,7 +148,7 @@ class SteppedRaft:
         return [entry.data for entry in self.state if entry.kind is EntryKind.NORMAL and entry.data]
 
     def log(self) -> list[Entry]:
-        """All entries this node has in memory or on disk, after the compacted prefix."""
+        """Return all entries that this node has in memory or on disk, after the compacted prefix."""
         log = self.raft.log
         found: list[Entry] = []
         while log.first + len(found) <= log.last:
@@ -152,7 +156,7 @@ class SteppedRaft:
         return found
 
     def take(self) -> bool:
-        """Do what one Ready asks for, except for the write; returns whether there was one."""
+        """Do what one Ready asks for, except for the write. Return whether there was a Ready."""
         if not (self.up and self.raft.has_ready()):
             return False
         ready = self.raft.ready()
@@ -175,7 +179,7 @@ class SteppedRaft:
         return True
 
     def persist(self) -> bool:
-        """Finish the oldest write; returns whether there was one."""
+        """Finish the oldest write, and send the messages that waited for it. Return whether there was a write."""
         if not (self.up and self.writes):
             return False
         write = self.writes.popleft()
@@ -230,7 +234,7 @@ class SteppedRaft:
         self.restart()
 
     def copy_disk(self) -> FakeDisk:
-        """A copy of the disk as it is now."""
+        """Return a copy of the disk as it is now."""
         return copy.deepcopy(self.disk)
 
     def put_back(self, disk: FakeDisk, store: Store | None = None) -> None:
@@ -246,7 +250,11 @@ class SteppedRaft:
 
 
 class Cluster:
-    """Nodes and the network between them."""
+    """The nodes 1 to `size`, and the network between them.
+
+    A test may set three hooks. `drop` decides whether a message is lost, `watch` sees each Ready before it is handled,
+    and `delivered` sees each message, with whether it has arrived.
+    """
 
     def __init__(
         self,
@@ -261,13 +269,13 @@ class Cluster:
     ) -> None:
         """
         Args:
-            size: number of members.
+            size: the number of members.
             learners: the members that do not vote.
-            config: for all nodes but those in `configs`.
-            configs: for single nodes.
-            seed: for timeouts.
-            stores: whether nodes name their store. Otherwise, no store is ever recorded.
-            founding: whether the cluster is still to be formed; implies `stores`.
+            config: the settings of all nodes but those in `configs`.
+            configs: the settings of single nodes.
+            seed: determines the random timeouts.
+            stores: whether each disk has an ID, its *store*. Otherwise, no store is ever recorded.
+            founding: whether the cluster has yet to go through its bootstrap. This implies `stores`.
         """
         self.random = random.Random(seed)
         self.config = config
@@ -282,7 +290,8 @@ class Cluster:
         voters = tuple(node for node in range(1, size + 1) if node not in learners)
         founders = voters[: quorum_size(len(voters))] if founding else ()
         self.conf = ConfState(voters, learners=learners, founders=founders)
-        self._stores = 1000 if stores or founding else 0  # the last store id used; 0: nodes have no store
+        # This is the last store ID that was handed out, or 0 if the nodes have no stores.
+        self._stores = 1000 if stores or founding else 0
         for node in range(1, size + 1):
             self.add(node, self.conf, (configs or {}).get(node))
 
@@ -295,7 +304,7 @@ class Cluster:
         return node
 
     def new_store(self) -> Store:
-        """The identity of a new, empty disk."""
+        """Return the identity of a new, empty disk."""
         if not self._stores:
             return UNKNOWN_STORE
         self._stores += 1
@@ -322,7 +331,7 @@ class Cluster:
         self.send(node.id, peer, InstallSnapshot(node.raft.term, meta))
 
     def deliver(self, envelope: Envelope) -> bool:
-        """Deliver one message, unless it is lost; returns whether it arrived."""
+        """Deliver one message, unless it is lost. Return whether it has arrived."""
         node = self.nodes.get(envelope.to)
         lost = (envelope.sender, envelope.to) in self.cuts or node is None or not node.up or self.drop(envelope)
         self.delivered(envelope, not lost)
@@ -335,7 +344,7 @@ class Cluster:
         return not lost
 
     def cut(self, *groups: Iterable[NodeId]) -> None:
-        """Deliver messages only within each group."""
+        """Deliver messages only within each group. A node that is in no group reaches nobody."""
         of = {node: number for number, group in enumerate(groups) for node in group}
         self.cuts = {
             (a, b) for a in self.nodes for b in self.nodes if a != b and (a not in of or b not in of or of[a] != of[b])
@@ -357,7 +366,7 @@ class Cluster:
     # Progress.
 
     def work(self) -> bool:
-        """Let every node do what it can without the network; returns whether anything was done."""
+        """Let every node do what it can without the network. Return whether anything was done."""
         done = False
         for node in self.nodes.values():
             while node.take() or (not node.slow_disk and node.persist()):
@@ -398,7 +407,7 @@ class Cluster:
         raise AssertionError(f"{node} is not elected")
 
     def leader(self) -> SteppedRaft | None:
-        """The leader of the latest term that has one."""
+        """Return the running leader of the latest term that has one."""
         leaders = [node for node in self.nodes.values() if node.up and node.role is Role.LEADER]
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
@@ -416,7 +425,7 @@ class Cluster:
         raise AssertionError(f"no leader within {ticks} ticks: {[node.raft.status() for node in self.nodes.values()]}")
 
     def propose(self, data: str, node: NodeId = 0) -> int:
-        """Propose on the leader (or on `node`) and settle; returns the index."""
+        """Propose a command on the leader (or on `node`), settle, and return the entry's index."""
         leader = self[node] if node else self.leader()
         assert leader is not None
         _, index = leader.raft.propose([data.encode()])
@@ -425,7 +434,7 @@ class Cluster:
 
 
 def recorded(size: int = 3, config: RaftConfig = FAST) -> Cluster:
-    """A cluster led by node 1. All stores are on record, and all nodes know the record."""
+    """Return a cluster that node 1 leads. It has committed "first", and all nodes have all stores on record."""
     cluster = Cluster(size, stores=True, config=config)
     cluster.elect(1)
     cluster.tick(3)

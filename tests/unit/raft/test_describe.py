@@ -1,4 +1,4 @@
-"""Each value has one text."""
+"""The texts with which `describe` shows Raft's values. An entry's position is written as term/index."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ CHANGE = ConfChange(((ConfChangeKind.ADD_VOTER, 4), (ConfChangeKind.ADD_LEARNER,
     [
         (Entry(3, 1, EntryKind.NORMAL, b""), "1/3"),
         (Entry(3, 1, EntryKind.NORMAL, b"lost"), '1/3 "lost"'),
+        # Data is cut off after 24 bytes.
         (Entry(3, 1, EntryKind.NORMAL, b"\xff" + b"x" * 40), '1/3 "\\xff' + "x" * 23 + '"…'),
         (Entry(3, 1, EntryKind.CONF_CHANGE, CHANGE.encode()), "1/3 conf +4 ~5 -1"),
         (Entry(3, 1, EntryKind.CONF_CHANGE, ConfChange().encode()), "1/3 conf leave"),
@@ -69,6 +70,7 @@ def test_conf_states() -> None:
 
 
 def test_status_and_progress() -> None:
+    """Node 1 has just been elected among three. Its first entry is committed, which the followers do not know yet."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     assert describe.status(leader.raft.status()) == "leader term=1 commit=1 last=1"

@@ -1,5 +1,21 @@
-"""How long a leader may be silent: followers learn it in normal operation, and only those that do not hear it suspect
-it."""
+"""The adaptive election timeout: a follower learns from the gaps between its leader's messages how long to wait.
+
+During a first period of 20 heartbeats, a follower uses the configured random timeout. After that it suspects its
+leader, and sets `leader` to 0, after twice (`MARGIN`) the longest recent silence, but no sooner than after three
+heartbeat intervals (`SHORTEST`). The part of a silence beyond `SHORTEST` counts double, and the result is capped at
+`TIMEOUTS_MAX` configured timeouts. A silence that outlasts the timeout is an *interruption*. It counts only if it
+nearly caused an election, or while at least three of them have occurred within a minute.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. `recorded()` is such a
+cluster of three, led by node 1. It has committed the command "first", and has the data directory (*store*) of each
+voter on record.
+
+`Weather()` is a cluster with production's settings, which node 1 has led for 4 s. A `SECOND` has 100 ticks, heartbeats
+are 5 ticks apart, and the configured timeout is 40. `cut(these, those, ticks)` holds messages back, `stalled_until`
+freezes a node, and `elections` counts the later terms. `failover_ticks()` cuts the leader off, and returns how long its
+replacement takes.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +42,16 @@ SHORTEST = HEARTBEATS_MISSED_MIN * SLOW.heartbeat_ticks
 
 
 def silence_until_doubt(cluster: Cluster, follower: SteppedRaft) -> int:
-    """After how much silence `follower` suspects its leader."""
+    """Tick only `follower`, and return after how many ticks it suspects its leader."""
     for ticks in range(1, 3 * SLOW.election_ticks):
         follower.raft.tick()
         if follower.raft.leader == 0:
             return ticks
-    raise AssertionError("it bears everything")
+    raise AssertionError("the follower never suspects its leader")
 
 
 def led(ticks: int, seed: int = 0) -> tuple[Cluster, SteppedRaft]:
-    """A cluster that node 1 has led for this long, and a follower that has just heard it."""
+    """Return a cluster that node 1 has led for `ticks`, and a follower that has just heard from it."""
     cluster = Cluster(3, config=SLOW, seed=seed)
     cluster.elect(1)
     cluster.tick(ticks)
@@ -43,6 +59,7 @@ def led(ticks: int, seed: int = 0) -> tuple[Cluster, SteppedRaft]:
 
 
 def hear_after(follower: SteppedRaft, ticks: int) -> None:
+    """Let the follower wait for `ticks`, and then give it a heartbeat of node 1."""
     for _ in range(ticks):
         follower.raft.tick()
     follower.raft.step(1, Heartbeat(follower.raft.term, 0, 0))
@@ -61,10 +78,12 @@ def test_a_silent_leader_is_replaced_long_before_the_election_time_out() -> None
         cluster.tick(SLOW.election_ticks // 2)
         leader = cluster.leader()
         assert leader is not None
-        assert (leader.id in (2, 3), leader.raft.term) == (True, 2)
+        assert leader.id in (2, 3)
+        assert leader.raft.term == 2
 
 
 def test_a_silence_that_is_normal_is_tolerated() -> None:
+    """With punctual heartbeats the timeout is the shortest one. After one late heartbeat, it is twice that silence."""
     cluster, follower = led(2 * FIRST_PERIOD)
     assert silence_until_doubt(cluster, follower) == SHORTEST
     cluster, follower = led(2 * FIRST_PERIOD)
@@ -77,6 +96,7 @@ def test_a_busy_machine_gets_more_time_than_its_worst_so_far() -> None:
     waits = []
     for silence in (SHORTEST + 1, 2 * SHORTEST, 3 * SHORTEST, 10 * SHORTEST):
         cluster, follower = led(2 * FIRST_PERIOD)
+        # The silences grow step by step, so that none counts as an interruption.
         for growing in range(silence + 1):
             follower.raft.learned_timeout.record_silence(growing)
         assert follower.raft.leader == 1
@@ -85,10 +105,12 @@ def test_a_busy_machine_gets_more_time_than_its_worst_so_far() -> None:
             if not follower.raft.leader:
                 break
         waits.append(follower.raft.now - cluster[1].raft.now)
+    # Each wait is twice the sum of the silence and its excess over `SHORTEST`, but the last one is capped.
     assert waits == [MARGIN * (SHORTEST + 2), 6 * SHORTEST, 10 * SHORTEST, TIMEOUTS_MAX * SLOW.election_ticks]
 
 
 def test_one_long_silence_does_not_count_for_ever() -> None:
+    """A late heartbeat is forgotten after three of the longest periods of measurement with punctual ones."""
     cluster, follower = led(2 * FIRST_PERIOD)
     hear_after(follower, SHORTEST - 1)
     for _ in range(3 * PERIOD_GROWTH_MAX * FIRST_PERIOD_HEARTBEATS):
@@ -97,11 +119,12 @@ def test_one_long_silence_does_not_count_for_ever() -> None:
 
 
 def test_a_wrong_suspicion_changes_nothing() -> None:
-    """The other voter hears the leader and refuses."""
+    """Only node 2 misses heartbeats. It gets no pre-vote from the others, and keeps its term and its timeout."""
     cluster, follower = led(2 * FIRST_PERIOD)
     cluster.block(1, 2)
     cluster.tick(SHORTEST + 5)
-    assert (follower.raft.leader, follower.role) == (0, Role.PRE_CANDIDATE)
+    assert follower.raft.leader == 0
+    assert follower.role == Role.PRE_CANDIDATE
     cluster.heal()
     cluster.tick(SLOW.heartbeat_ticks)
     assert {(node.raft.term, node.raft.leader) for node in cluster} == {(1, 1)}
@@ -109,7 +132,10 @@ def test_a_wrong_suspicion_changes_nothing() -> None:
 
 
 def test_an_early_pre_vote_is_answered_once_the_voter_loses_the_leader_too() -> None:
-    """Otherwise it would have to ask again, and all clients would wait."""
+    """A pre-vote request arrives one tick before this voter's own timeout, and is granted on that tick.
+
+    Otherwise the candidate would have to ask again, and all clients would wait.
+    """
     cluster, follower = led(2 * FIRST_PERIOD)
     cluster[1].crash()
     for _ in range(SHORTEST - 1):
@@ -121,6 +147,7 @@ def test_an_early_pre_vote_is_answered_once_the_voter_loses_the_leader_too() -> 
 
 
 def test_a_message_that_takes_long_is_no_silence() -> None:
+    """`leader_is_sending` reports that part of a large message has arrived, which restarts the election timer."""
     cluster, follower = led(2 * FIRST_PERIOD)
     for _ in range(10):
         for _ in range(SHORTEST - 1):
@@ -132,11 +159,13 @@ def test_a_message_that_takes_long_is_no_silence() -> None:
 
 
 FAILOVER_TICKS = 25
+"""The shortest learned timeout of 15 ticks, and time for an election. The configured timeout alone would take 40."""
 
 
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize(("ticks", "times"), [(21, 2), (35, 2), (50, 5), (300, 3)])
 def test_an_outage_of_a_minority_teaches_no_timeout(size, ticks, times) -> None:
+    """Each minority in turn is cut off for `ticks`, `times` over. No election follows, and failover stays quick."""
     weather = Weather(size)
     for minority in times * ([[2], [3]] if size == 3 else [[2, 3], [4, 5]]):
         weather.cut(minority, set(weather.cluster.nodes) - set(minority), ticks)
@@ -148,6 +177,7 @@ def test_an_outage_of_a_minority_teaches_no_timeout(size, ticks, times) -> None:
 @pytest.mark.parametrize("ticks", [25, 60, 100, 140])
 @pytest.mark.parametrize("cut_off", [[1], [1, 2, 3]])
 def test_an_outage_of_the_leader_or_of_all_teaches_no_timeout(ticks, cut_off) -> None:
+    """The nodes `cut_off` lose all their links once, for `ticks`. A leader is soon back, and failover stays quick."""
     weather = Weather()
     weather.cut(cut_off, [1, 2, 3], ticks)
     weather.run(ticks + FAILOVER_TICKS)
@@ -157,6 +187,10 @@ def test_an_outage_of_the_leader_or_of_all_teaches_no_timeout(ticks, cut_off) ->
 
 
 def test_interruptions_count_for_as_long_as_they_recur() -> None:
+    """Four interruptions of 20 ticks raise node 2's timeout, so a pause of the leader for 30 ticks causes no election.
+
+    A minute later they are forgotten, and failover is quick again.
+    """
     weather = Weather()
     for cut_off in ([2], [2], [2], [2, 3]):
         weather.cut([1], cut_off, 20)
@@ -168,6 +202,7 @@ def test_interruptions_count_for_as_long_as_they_recur() -> None:
 
 
 def test_a_leader_that_returns_during_the_pre_vote_gets_more_time() -> None:
+    """A majority suspects the leader just before it is heard again, so its silence of 2 * `SHORTEST` counts in full."""
     cluster, follower = led(2 * FIRST_PERIOD)
     for _ in range(SHORTEST):
         follower.raft.tick()
@@ -178,6 +213,9 @@ def test_a_leader_that_returns_during_the_pre_vote_gets_more_time() -> None:
 
 @pytest.mark.parametrize("ticks", [28, 60])
 def test_leaders_that_keep_pausing_are_soon_left_in_office(ticks) -> None:
+    """Whoever leads freezes for `ticks` every 2 s. The timeouts grow, so that only the first few of 25 pauses depose
+    it.
+    """
     weather = Weather()
     for _ in range(25):
         weather.stalled_until[weather.cluster.leader().id] = weather.now + ticks
@@ -188,12 +226,18 @@ def test_leaders_that_keep_pausing_are_soon_left_in_office(ticks) -> None:
 @pytest.mark.parametrize("kind", [PreVote, Vote])
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_a_follower_answers_its_own_leader_that_has_stepped_down(kind, is_copy) -> None:
+    """A leader that asks for a vote has stepped down, so its follower forgets it and grants the request.
+
+    A request from a copy of the leader's data directory does not prove that, and is ignored.
+    """
     cluster = recorded()
-    raft, store = cluster[2].raft, cluster[1].store
+    raft = cluster[2].raft
+    store = cluster[1].store
     raft.step(1, kind(raft.term + 1, raft.log.last, raft.term), store.renewed(77) if is_copy else store)
     cluster.work()
-    assert any(getattr(each.message, "granted", False) for each in cluster.wire) != is_copy
-    assert raft.leader == is_copy
+    is_granted = any(getattr(each.message, "granted", False) for each in cluster.wire)
+    assert is_granted == (not is_copy)
+    assert raft.leader == (1 if is_copy else 0)
 
 
 def test_the_delayed_pre_vote_that_elected_the_leader_does_not_depose_it() -> None:
@@ -203,16 +247,23 @@ def test_the_delayed_pre_vote_that_elected_the_leader_does_not_depose_it() -> No
 
 
 def test_a_sole_voter_keeps_its_own_election_when_its_former_leader_asks_for_a_vote() -> None:
+    """The request makes node 2, now the only voter, campaign at once. Handling the rest of it must not end that
+    campaign.
+    """
     cluster = recorded(2, replace(FAST, campaign_jitter_ticks=0))
     raft = cluster[2].raft
     raft.conf = replace(raft.conf, voters=(2,), learners=(1,))
-    raft.adopt_store(raft.store.renewed(77))  # a copy skips terms
+    # With a copied data directory, the node campaigns in a much later term than the request's.
+    raft.adopt_store(raft.store.renewed(77))
     raft.step(1, Vote(raft.term + 1, raft.log.last, raft.term), cluster[1].store)
     assert raft.role is Role.CANDIDATE
 
 
 @pytest.mark.parametrize(("seconds_in_office", "stays"), [(5, True), (61, False)])
 def test_a_new_leader_bears_the_silences_that_it_has_seen_as_a_follower(seconds_in_office, stays) -> None:
+    """For its first minute, a leader waits for a quorum as long as its learned timeout, here 126
+    ticks instead of 40.
+    """
     weather = Weather()
     raft = weather.cluster[2].raft
     for silence in range(40):

@@ -1,4 +1,16 @@
-"""Leader election: the claims of Ongaro 3.4, 3.6.1, 6.2 and 9.6, one test each."""
+"""Leader election: the claims of Ongaro 3.4, 3.6.1, 6.2 and 9.6, one test each.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
+settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. The first leader has term 1,
+and its empty entry has index 1. The `data` of a node lists the commands that it has applied. Messages for which
+`cluster.drop` returns true are lost, until `heal`.
+
+`raft.step(sender, message)` injects a message, and `raft.ready()` takes what the node wants to write, send and apply.
+Its `messages_when_durable` wait for the write. `Vote` and `PreVote` take (term, last index, last term), `Heartbeat`
+takes (term, commit, round), and `Append` takes (term, previous index, previous term, entries, commit). A `raft.leader`
+or `raft.vote` of 0 means none.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +57,7 @@ def test_a_vote_survives_a_crash() -> None:
 
 
 def test_a_term_survives_a_crash_and_an_earlier_one_does_not_lower_it() -> None:
-    """R11, for a term that the node has only heard of, without a vote or an entry in it."""
+    """The term is durable even if the node has only heard of it, without a vote or an entry in it (invariant R11)."""
     cluster = Cluster(3)
     cluster[1].raft.step(2, Heartbeat(5, 0, 1))
     cluster[1].take()
@@ -53,7 +65,8 @@ def test_a_term_survives_a_crash_and_an_earlier_one_does_not_lower_it() -> None:
     cluster[1].restart()
     assert cluster[1].raft.term == 5
     cluster[1].raft.step(3, Heartbeat(4, 0, 1))
-    assert (cluster[1].raft.term, cluster[1].raft.leader) == (5, 0)
+    assert cluster[1].raft.term == 5
+    assert cluster[1].raft.leader == 0
 
 
 def test_stepping_down_within_a_term_keeps_the_vote() -> None:
@@ -63,7 +76,8 @@ def test_stepping_down_within_a_term_keeps_the_vote() -> None:
     cluster.isolate(1)
     cluster.tick(15, only=1)
     assert leader.role is not Role.LEADER
-    assert (leader.raft.term, leader.raft.vote) == (1, 1)
+    assert leader.raft.term == 1
+    assert leader.raft.vote == 1
     leader.raft.step(2, Vote(1, 99, 99))
     assert leader.raft.vote == 1
 
@@ -73,7 +87,8 @@ def test_only_an_up_to_date_log_gets_a_vote() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose("a")
-    voter = cluster[2].raft  # its log ends at 1/2
+    # The voter's log ends at index 2 in term 1. The flag `transfer` makes it answer although it hears a leader.
+    voter = cluster[2].raft
     for last_index, last_term, granted in [(9, 0, False), (1, 1, False), (2, 1, True), (1, 2, True), (3, 1, True)]:
         voter.step(3, Vote(voter.term + 1, last_index, last_term, transfer=True))
         reply = [m for _, m in voter.ready().messages_when_durable if isinstance(m, VoteReply)]
@@ -85,7 +100,9 @@ def test_a_later_term_is_followed() -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1).raft
     leader.step(2, VoteReply(7, False))
-    assert (leader.role, leader.term, leader.leader) == (Role.FOLLOWER, 7, 0)
+    assert leader.role == Role.FOLLOWER
+    assert leader.term == 7
+    assert leader.leader == 0
 
 
 def test_a_request_of_an_earlier_term_is_answered_with_the_current_term() -> None:
@@ -98,7 +115,8 @@ def test_a_request_of_an_earlier_term_is_answered_with_the_current_term() -> Non
     for message in (Append(3, 0, 0, (), 0), Heartbeat(3, 0, 1), Vote(3, 0, 0), PreVote(3, 0, 0)):
         node.step(3, message)
         [(to, reply)] = node.ready().messages
-        assert (to, reply.term) == (3, 9)
+        assert to == 3
+        assert reply.term == 9
 
 
 def test_each_election_timeout_is_random_from_t_to_2t() -> None:
@@ -122,7 +140,8 @@ def test_pre_vote_changes_neither_term_nor_vote() -> None:
     cluster.heal()
     cluster.tick(3)
     assert cluster.leader() is leader
-    assert (leader.raft.term, cluster[3].raft.leader) == (1, 1)
+    assert leader.raft.term == 1
+    assert cluster[3].raft.leader == 1
 
 
 def test_voters_that_hear_a_leader_ignore_candidates() -> None:
@@ -159,7 +178,9 @@ def test_a_leader_with_a_bare_quorum_stays() -> None:
 
 
 def test_a_leader_with_a_stalled_disk_steps_down_for_a_successor() -> None:
-    """hashicorp/raft #503: its heartbeats need no disk, so the cluster would wait for it for ever."""
+    """Heartbeats need no disk, so the followers would otherwise wait for such a leader for ever
+    (hashicorp/raft #503).
+    """
     cluster = Cluster(3)
     leader = cluster.elect(1)
     leader.slow_disk = True
@@ -168,7 +189,8 @@ def test_a_leader_with_a_stalled_disk_steps_down_for_a_successor() -> None:
     assert leader.role is Role.FOLLOWER
     heir = cluster.leader()
     assert heir is not None
-    assert heir.id != 1  # at once, without another election timeout
+    # The successor was elected at once, without another election timeout.
+    assert heir.id != 1
     assert heir.data == [b"x"]
     cluster.tick(50)
     assert cluster.leader() is heir
@@ -185,6 +207,7 @@ def test_an_idle_leader_is_not_taken_for_one_with_a_hung_disk() -> None:
 
 
 def test_a_disk_that_is_slow_but_moves_is_not_stalled() -> None:
+    """The leader's disk finishes a write every 5 ticks, and only 10 ticks without one count as a stall."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     leader.slow_disk = True
@@ -207,7 +230,8 @@ def test_a_learner_never_campaigns() -> None:
     """Ongaro 4.2.1: a learner only gets the log."""
     cluster = Cluster(3, learners=[3])
     cluster.tick(100, only=3)
-    assert (cluster[3].role, cluster[3].raft.term) == (Role.FOLLOWER, 0)
+    assert cluster[3].role == Role.FOLLOWER
+    assert cluster[3].raft.term == 0
     cluster[3].raft.campaign()
     assert not cluster[3].raft.has_ready()
 
@@ -219,7 +243,9 @@ def test_a_candidate_yields_to_the_leader_of_its_term() -> None:
     cluster[1].raft.become_candidate()
     assert cluster[1].raft.term == 1
     cluster[1].raft.step(2, Append(1, 0, 0, (), 0))
-    assert (cluster[1].role, cluster[1].raft.leader, cluster[1].raft.vote) == (Role.FOLLOWER, 2, 1)
+    assert cluster[1].role == Role.FOLLOWER
+    assert cluster[1].raft.leader == 2
+    assert cluster[1].raft.vote == 1
 
 
 def test_a_second_leader_of_a_term_is_not_believed() -> None:
@@ -237,20 +263,16 @@ def test_split_votes_are_resolved_soon() -> None:
     """Ongaro 3.4: each candidate waits for a random time, which is shorter than the silence before a first campaign."""
     cluster = Cluster(5)
     cluster[5].crash()
+    # Nodes 1 and 2 are made to win their pre-votes at once, so both campaign in term 1.
     cluster.drop = lambda envelope: isinstance(envelope.message, PreVote)
     for node, friend in ((1, 3), (2, 4)):
         raft = cluster[node].raft
         raft.become_pre_candidate()
         raft.candidacy.votes = {node: True, friend: True}
         raft.step(5, PreVoteReply(1, True))
-    cluster.drop = lambda envelope: (
-        isinstance(envelope.message, Vote)
-        and {envelope.sender, envelope.to}
-        in (
-            {1, 4},
-            {2, 3},
-        )
-    )
+    # Node 3 hears only candidate 1, and node 4 only candidate 2, so each candidate gets two of five votes.
+    lost_links = ({1, 4}, {2, 3})
+    cluster.drop = lambda envelope: isinstance(envelope.message, Vote) and {envelope.sender, envelope.to} in lost_links
     cluster.settle()
     assert cluster.leader() is None
     assert {cluster[1].role, cluster[2].role} == {Role.CANDIDATE}
@@ -263,7 +285,9 @@ class TestPreVoteDeadlocks:
     """Ways in which pre-vote has left real clusters without a leader for ever."""
 
     def test_smaller_term_with_longer_log(self) -> None:
-        """etcd #8243: its requests are of an earlier term, and the refusal tells it the current one."""
+        """Node 2 has the longer log but an earlier term. It learns the later term from a refusal, and wins (etcd
+        #8243).
+        """
         cluster = Cluster(3)
         cluster.elect(1)
         cluster.isolate(3)
@@ -294,8 +318,11 @@ class TestPreVoteDeadlocks:
         assert leader.raft.term > 3
 
     def test_half_of_a_joint_change_with_long_log_and_low_term(self) -> None:
-        """openraft #1796: a long log with an early term against a short log with a late one, both needed for a
-        quorum."""
+        """Both halves of a joint conf state are needed. One has a long log of an early term, the other a short log of a
+        late term.
+
+        A node of the second half must win (openraft #1796).
+        """
         cluster = Cluster(4)
         joint = ConfState(voters=(1, 2), outgoing=(3, 4), auto_leave=False)
         for node in cluster:
@@ -309,7 +336,10 @@ class TestPreVoteDeadlocks:
 
     @pytest.mark.parametrize("bridge", [2, 3])
     def test_an_old_leader_that_reaches_only_a_bridge(self, bridge: int) -> None:
-        """openraft #2080, Cloudflare 2020-11-02: its heartbeats reach one voter that a connected majority needs."""
+        """The old leader's heartbeats reach one voter, the `bridge`, which the only connected majority needs.
+
+        That majority must still elect a leader and keep it (openraft #2080, Cloudflare's outage of 2020-11-02).
+        """
         cluster = Cluster(5)
         cluster.elect(1)
         majority = [node for node in (2, 3, 4) if node != bridge] + [bridge]
@@ -321,4 +351,5 @@ class TestPreVoteDeadlocks:
         assert cluster[1].role is not Role.LEADER
         term = leader.raft.term
         cluster.tick(100)
-        assert (leader.role, leader.raft.term) == (Role.LEADER, term), "the old leader disturbs the new one"
+        assert leader.role is Role.LEADER, "the old leader disturbs the new one"
+        assert leader.raft.term == term

@@ -1,4 +1,15 @@
-"""Failover by evidence: the leader's process is known to be gone."""
+"""Failover by evidence: a voter that knows that the leader's process is gone does not wait for its election timeout.
+
+The server reports such evidence, a refused connection for example, by `raft.leader_unreachable(leader)`. The voters
+then campaign one after another, in an order that rotates with the term. A node's `candidacy.campaign_delay` is the
+number of ticks until its turn, or -1 if no campaign is scheduled.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. Most tests use
+`RaftConfig()`, with a heartbeat every 5 ticks and an election timeout of 40. `raft.step(sender, message)` injects a
+message, and `raft.ready()` takes what the node wants to write, send and apply. `Vote` and `PreVote` take (term, last
+index, last term).
+"""
 
 from __future__ import annotations
 
@@ -13,8 +24,10 @@ from tests.unit.raft.harness import FAST, Cluster
 
 
 def failover(cluster: Cluster, notice: dict[int, int]) -> int:
-    """Stop the leader. Each other node notices after its number of ticks. Returns the ticks until there is a new
-    leader."""
+    """Crash the leader, and return the number of ticks until there is a new one.
+
+    `notice` says after how many ticks each node gets the evidence. The default is at once.
+    """
     dead = cluster.wait_leader()
     cluster.tick(7)
     dead.crash()
@@ -35,8 +48,10 @@ def test_evidence_spares_the_election_timeout(size: int) -> None:
 
 
 def test_voters_that_notice_later_are_asked_again() -> None:
-    """The first node to notice is refused by those that still trust the leader. It repeats its request until they
-    notice."""
+    """The first node to notice is ignored by those that still trust the leader, and asks again until they notice.
+
+    Node n notices after n ticks. The failover still takes only a fifth of the election timeout.
+    """
     for seed in range(30):
         cluster = Cluster(3, config=RaftConfig(), seed=seed)
         assert failover(cluster, {node: node for node in (1, 2, 3)}) <= 8
@@ -53,25 +68,34 @@ def test_a_refused_pre_vote_is_answered_when_the_leader_is_found_dead() -> None:
 
 
 def test_a_late_answer_to_a_pre_vote_goes_by_the_store_of_its_sender() -> None:
-    """The candidate's store is on record, so this voter lets that election end before its own campaign."""
+    """A voter that grants a stored pre-vote request delays its own campaign, if the candidate's data directory is
+    registered.
+
+    The voter must look at the directory (store) that sent the request, and not at that of the latest message.
+    """
     config = RaftConfig(campaign_jitter_ticks=0)
     cluster = Cluster(3, config=config, founding=True)
     cluster.wait_leader()
     cluster.tick(20)
     leader = cluster.elect(1)
     cluster.tick(20)
-    term, last = leader.raft.term, leader.raft.log
+    term = leader.raft.term
+    last = leader.raft.log
     for voter, candidate in ((2, 3), (3, 2)):
         raft = cluster[voter].raft
         assert raft.conf.stores
         raft.step(candidate, PreVote(term + 1, last.last, last.last_term), cluster[candidate].store)
-        raft.step(1, Heartbeat(term, 0, 0), leader.store)  # the last message comes from another store
+        # The latest message comes from the leader's store, which is not the candidate's.
+        raft.step(1, Heartbeat(term, 0, 0), leader.store)
         raft.leader_unreachable(1)
     delays = [cluster[voter].raft.candidacy.campaign_delay for voter in (2, 3)]
     assert min(delays) >= config.pre_vote_resend_ticks
 
 
 def test_a_voter_that_hears_the_leader_reports_doubts_of_others_but_not_all_the_time() -> None:
+    """Ten pre-vote requests within one tick cause one event, upon which the server checks whether
+    the leader is alive.
+    """
     cluster = Cluster(3, config=RaftConfig())
     cluster.elect(1)
     voter = cluster[2].raft
@@ -89,7 +113,9 @@ def test_a_living_leader_stays_although_one_follower_calls_it_dead() -> None:
     cluster[3].raft.leader_unreachable(1)
     cluster.tick(50)
     assert cluster.leader() is leader
-    assert (leader.raft.term, cluster[3].raft.leader, cluster[3].role) == (1, 1, Role.FOLLOWER)
+    assert leader.raft.term == 1
+    assert cluster[3].raft.leader == 1
+    assert cluster[3].role == Role.FOLLOWER
 
 
 def test_evidence_about_another_node_is_ignored() -> None:
@@ -115,8 +141,11 @@ def test_the_first_in_turn_changes_with_the_term() -> None:
 
 
 def test_a_voter_that_refuses_a_vote_lets_that_election_end_before_its_own() -> None:
-    """It campaigned just when the other had won, and deposed it by a later term. The followers of the other refused to
-    vote, and the cluster had no leader for half a second."""
+    """A voter that waits for its turn refuses a candidate with a shorter log, and then delays its own campaign.
+
+    The others may still elect that candidate. A campaign at that moment would depose the winner by a later term,
+    without getting this voter elected.
+    """
     config = RaftConfig(campaign_jitter_ticks=0, campaign_stagger_ticks=2)
     waiting = 0
     for term in range(1, 6):
@@ -126,6 +155,7 @@ def test_a_voter_that_refuses_a_vote_lets_that_election_end_before_its_own() -> 
             node.raft.leader_unreachable(5)
         for node in cluster:
             delay = node.raft.candidacy.campaign_delay
+            # Node 5 is the dead leader, and the first voter in the order has already begun its campaign.
             if node.id == 5 or delay < 0:
                 continue
             waiting += 1
@@ -139,7 +169,7 @@ def test_a_voter_that_refuses_a_vote_lets_that_election_end_before_its_own() -> 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_candidate_that_cannot_win_does_not_keep_the_other_from_campaigning(seed: int) -> None:
-    """Without pre-votes, each of its quick retries raises the term. The simulator found this with seed 8420332."""
+    """Node 1 lacks an entry. Without pre-votes each of its quick retries raises the term, but node 2 must still win."""
     cluster = Cluster(2, config=replace(FAST, pre_vote=False), seed=seed)
     cluster.elect(2)
     cluster.isolate(1)
@@ -154,12 +184,14 @@ def test_a_candidate_that_cannot_win_does_not_keep_the_other_from_campaigning(se
 @pytest.mark.parametrize("pre_vote", [True, False])
 @pytest.mark.parametrize("follower", [2, 3])
 def test_a_campaign_takes_the_place_of_the_one_that_was_scheduled(follower: int, pre_vote: bool) -> None:
+    """A node that campaigns before its turn does not campaign a second time when the turn comes."""
     cluster = Cluster(3, config=replace(FAST, pre_vote=pre_vote, campaign_jitter_ticks=0))
     cluster.elect(1)
     cluster.cut()
     node = cluster[follower]
     node.raft.leader_unreachable(1)
-    if node.role is Role.FOLLOWER:  # it waits for its turn
+    # One of the two followers is first in the order, and has campaigned by itself. The other waits for its turn.
+    if node.role is Role.FOLLOWER:
         node.raft.campaign()
     cluster.tick(2, only=follower)
     assert sum(event.kind in ("pre_campaign", "campaign") for event in node.events) == 1

@@ -1,4 +1,16 @@
-"""How a cluster is formed: all founders take part, and late members join afterwards."""
+"""How a new cluster is formed: all founders take part, and late members join afterwards.
+
+The *founders* are the first majority of the members: nodes 1 and 2 of three, or 1 to 3 of five. Until the first conf
+change, the *founding change*, every election and every commit needs all of them, and `conf.founders` is not empty. The
+leader waits `founding_ticks` (100) for the other members. The change then makes voters of those present, and records
+their data directories (*stores*), so that the vote of an emptied disk no longer counts. Absent members become `joining`
+learners, which are promoted once they have caught up.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
+settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. The `data` of a node lists the
+commands that it has applied. `lose_disk` restarts a node as at its very first start.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +22,7 @@ from tests.unit.raft.harness import FAST, Cluster
 
 
 def forming(size: int, *up: int) -> Cluster:
-    """A cluster that is still to be formed, with only the nodes in `up` running."""
+    """Return a cluster that has yet to be formed, in which only the nodes `up` run."""
     cluster = Cluster(size, founding=True)
     for node in cluster:
         if node.id not in up:
@@ -23,11 +35,13 @@ def test_with_all_members_present_the_cluster_is_formed_at_once() -> None:
     cluster.wait_leader()
     cluster.tick(3)
     conf = cluster[1].raft.conf
-    assert (conf.voters, conf.founders) == ((1, 2, 3), ())
+    assert conf.voters == (1, 2, 3)
+    assert conf.founders == ()
     assert [record.store for record in conf.stores] == [node.store.id for node in cluster]
 
 
 def test_no_cluster_is_formed_without_all_founders() -> None:
+    # Four of five nodes run, but the founder 3 does not.
     cluster = forming(5, 1, 2, 4, 5)
     cluster.tick(200)
     assert cluster.leader() is None
@@ -47,7 +61,8 @@ def test_a_late_member_joins() -> None:
     cluster = forming(5, 1, 2, 3, 4)
     cluster.wait_leader()
     cluster.tick(FAST.founding_ticks + 5)
-    assert (cluster[1].raft.conf.voters, cluster[1].raft.conf.joining) == ((1, 2, 3, 4), (5,))
+    assert cluster[1].raft.conf.voters == (1, 2, 3, 4)
+    assert cluster[1].raft.conf.joining == (5,)
     cluster.propose("x")
     cluster[5].restart()
     cluster.tick(10)
@@ -56,14 +71,19 @@ def test_a_late_member_joins() -> None:
 
 
 class TestTwoOfThree:
-    """With two of three members, there is one voter, and each entry needs two copies."""
+    """If only two of three members are present, only node 1 becomes a voter, and each entry needs a second copy.
+
+    Two voters could not survive the loss of either disk.
+    """
 
     def test_an_entry_is_committed_when_the_other_has_it_too(self) -> None:
         cluster = forming(3, 1, 2)
         cluster.wait_leader()
         cluster.tick(FAST.founding_ticks + 30)
         leader = cluster.wait_leader()
-        assert (leader.id, leader.raft.conf.voters, leader.raft.conf.copies_needed) == (1, (1,), 2)
+        assert leader.id == 1
+        assert leader.raft.conf.voters == (1,)
+        assert leader.raft.conf.copies_needed == 2
         cluster[2].slow_disk = True
         index = cluster.propose("x")
         assert leader.raft.commit < index
@@ -78,10 +98,12 @@ class TestTwoOfThree:
         cluster[3].restart()
         cluster.tick(10)
         conf = cluster[1].raft.conf
-        assert (conf.voters, conf.joint, conf.copies_needed) == ((1, 2, 3), False, 0)
+        assert conf.voters == (1, 2, 3)
+        assert conf.joint is False
+        assert conf.copies_needed == 0
 
     def test_the_member_with_the_second_copy_is_not_removed_while_the_third_is_silent(self) -> None:
-        """Otherwise, nothing could be committed until the third is started."""
+        """Without node 2, no entry would get its second copy until node 3 is started."""
         cluster = forming(3, 1, 2)
         cluster.wait_leader()
         cluster.tick(FAST.founding_ticks + 30)
@@ -120,6 +142,7 @@ class TestLosses:
         assert all(node.data == [b"x"] for node in cluster)
 
     def test_a_cluster_is_not_formed_a_second_time(self) -> None:
+        """Nodes 2 and 3 lose their disks, and so look new. They are a majority, but cannot found without node 1."""
         cluster = forming(3, 1, 2, 3)
         cluster.elect(1)
         cluster.tick(3)
@@ -127,15 +150,20 @@ class TestLosses:
         cluster.propose("x")
         cluster[1].crash()
         cluster[2].lose_disk()
-        cluster[3].lose_disk()  # both look as if they had never been started
+        cluster[3].lose_disk()
         cluster.tick(FAST.founding_ticks * 2)
         assert cluster.leader() is None
 
     def test_a_founder_that_forgot_the_founding_change_still_needs_the_recorded_stores(self) -> None:
+        """Node 1 does not know that the cluster was formed, and node 2 has lost its disk.
+
+        The two founders must not elect a leader, which would lose "x". Only node 3 still has that write.
+        """
         cluster = forming(3, 1, 2, 3)
         cluster.elect(1)
         cluster.tick()
-        cluster[1].crash()  # its log has the founding change, but not that it is committed
+        # The log of node 1 has the founding change, but its disk does not say that the change is committed.
+        cluster[1].crash()
         cluster.elect(2)
         cluster.propose("x")
         cluster[3].crash()
@@ -153,6 +181,7 @@ class TestLosses:
         cluster = forming(3, 1, 2, 3)
         cluster.elect(1)
         cluster.tick()
+        # A restart forgets the commit index.
         for node in cluster:
             node.restart()
         assert all(node.raft.conf.founders for node in cluster)
@@ -165,6 +194,7 @@ class TestLosses:
 
 
 def test_a_leader_that_is_elected_late_still_waits_its_full_time_for_the_other_members() -> None:
+    """`founding_ticks` counts from the election, and not from the start of the node."""
     cluster = forming(5, 1, 2, 3)
     cluster.cut()
     cluster.tick(FAST.founding_ticks)

@@ -1,4 +1,14 @@
-"""`step` survives any field values, and committed entries do not change (T4, etcd #21518)."""
+"""`Raft.step(sender, message)` survives any field values, and committed entries do not change (T4, etcd #21518).
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. The first leader has
+term 1, and its empty entry has index 1. The `data` of a node lists the commands that it has applied. After
+`propose("a")`, each log ends at index 2. Valid terms and indexes are below 2**62.
+
+`Append` takes (term, previous index, previous term, entries, commit), and `Entry` takes (index, term, kind, data).
+`AppendReply` takes (term, index, rejected, hint index, hint term), and `SnapshotMeta` takes (index, term, members). The
+first field of every other message is its term too.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +39,7 @@ NUMBERS = [0, 1, 2, 3, 4, 5, 9, 1000, (1 << 62) - 1, 1 << 62, 1 << 63, (1 << 64)
 
 
 def garbage(chance: random.Random, kind: type[Message], terms: list[int]) -> Message:
+    """Return a message of this kind with one of `terms`, and with random values in all other fields."""
     fields: dict[str, object] = {}
     for field in dataclasses.fields(kind):
         value: object
@@ -42,7 +53,8 @@ def garbage(chance: random.Random, kind: type[Message], terms: list[int]) -> Mes
                     for at in range(chance.randrange(4))
                 )
             case "SnapshotMeta":
-                # The leader of the term may replace our log. So let no node be the leader.
+                # A plausible snapshot may rightly replace the log. So this one lists other members, and must be
+                # refused.
                 value = SnapshotMeta(chance.choice(NUMBERS), chance.choice(NUMBERS), ConfState((7, 8)))
             case _:
                 value = chance.choice(terms if field.name == "term" else NUMBERS)
@@ -52,6 +64,10 @@ def garbage(chance: random.Random, kind: type[Message], terms: list[int]) -> Mes
 
 @pytest.mark.parametrize("role", ["leader", "follower", "candidate"])
 def test_garbage(role: str) -> None:
+    """A node gets 200 random messages from real and unknown senders.
+
+    It raises nothing, and keeps what it has applied.
+    """
     for seed in range(30):
         chance = random.Random(seed)
         cluster = Cluster(3, seed=seed)
@@ -64,7 +80,7 @@ def test_garbage(role: str) -> None:
             cluster.work()
         state = list(node.state)
         for _ in range(200):
-            # In the current term, so that the node keeps its role.
+            # No message has a later term, which would simply make the node a follower.
             message = garbage(chance, chance.choice(KINDS), [node.raft.term, node.raft.term, 0])
             node.raft.step(chance.choice([1, 2, 3, 9, 0, -1, 1 << 64]), message)
             if chance.random() < 0.2:
@@ -78,7 +94,7 @@ def test_garbage(role: str) -> None:
 
 
 def test_terms_beyond_all_elections_are_ignored() -> None:
-    """Otherwise term + 1 would not fit its field, and no election could succeed any more."""
+    """If a node adopted such a term, the next one might not fit its field, and no election could succeed any more."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     for kind in KINDS:
@@ -89,16 +105,21 @@ def test_terms_beyond_all_elections_are_ignored() -> None:
 @pytest.mark.parametrize(
     "message",
     [
+        # The commit index is far beyond the log.
         Heartbeat(1, 1 << 63, 1),
         Append(1, 1, 1, (), 1 << 63),
+        # The previous index cannot exist.
         Append(1, 1 << 63, 1, (), 5),
         Append(1, -1, 0, (), 5),
+        # The entries leave a hole, are of a later term than their leader, or have a falling term.
         Append(1, 2, 1, (Entry(9, 1, EntryKind.NORMAL, b""),), 9),
         Append(1, 2, 1, (Entry(3, 99, EntryKind.NORMAL, b""),), 9),
         Append(1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, b"x"), Entry(3, 0, EntryKind.NORMAL, b"x")), 9),
+        # These refer to a log, a read or a campaign that the follower does not have.
         TimeoutNow(1, 1 << 63),
         ReadIndexReply(1, 3, 1 << 63),
         PreVoteReply(1 << 61, True),
+        # The snapshot is of a later term than its sender, or has an index out of range.
         InstallSnapshot(1, SnapshotMeta(1 << 61, 99, ConfState((1, 2, 3)))),
         InstallSnapshot(1, SnapshotMeta(-1, 1, ConfState((1, 2, 3)))),
         InstallSnapshot(1, SnapshotMeta(1 << 62, 1, ConfState((1, 2, 3)))),
@@ -114,7 +135,9 @@ def test_a_follower_takes_nothing_impossible(message: Message) -> None:
     cluster[2].raft.step(1, message)
     cluster.tick(3)
     assert cluster[2].log() == before
-    assert (cluster[2].raft.term, cluster[2].raft.commit, cluster[2].role) == (1, 2, Role.FOLLOWER)
+    assert cluster[2].raft.term == 1
+    assert cluster[2].raft.commit == 2
+    assert cluster[2].role == Role.FOLLOWER
 
 
 @pytest.mark.parametrize(
@@ -130,6 +153,7 @@ def test_a_follower_takes_nothing_impossible(message: Message) -> None:
     ],
 )
 def test_a_leader_takes_nothing_impossible(message: Message) -> None:
+    """A follower sends impossible indexes, or messages that only a leader may send. The leader goes on as before."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.propose("a")
@@ -142,5 +166,6 @@ def test_a_leader_takes_nothing_impossible(message: Message) -> None:
 
 
 def test_a_field_that_is_left_out_means_the_same_as_on_the_wire() -> None:
+    """Protobuf reads a missing field as 0 or False, so every default of a message must be one of those."""
     defaults = [field.default for kind in get_args(Message) for field in fields(kind) if field.default is not MISSING]
     assert set(defaults) == {0}

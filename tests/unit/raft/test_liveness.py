@@ -1,7 +1,11 @@
-"""V1: if the links within a majority work, a leader is elected and a write commits, whatever the other links do.
+"""If the links within a majority work, a leader is elected and a write commits, whatever the other links do (V1).
 
 Five nodes have ten links, so there are 1,024 sets of them. Each set with such a majority is tried on a running cluster,
 with each node as leader in turn. By default, a sample is tried; `RAFTKV_TEST_EXAMPLES=1024` tries all.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. Messages on the links in
+`cluster.cuts` are lost.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ BOUND_TICKS = 10 * FAST.election_ticks
 
 
 def majorities(links: set[tuple[int, int]]) -> list[tuple[int, ...]]:
-    """Groups of three nodes that all hear each other."""
+    """Return the groups of three nodes that all hear each other."""
     return [
         group
         for group in itertools.combinations(NODES, 3)
@@ -30,6 +34,7 @@ def majorities(links: set[tuple[int, int]]) -> list[tuple[int, ...]]:
 
 
 def link_sets() -> list[set[tuple[int, int]]]:
+    """Return the sets of working links that contain a connected majority, or a fixed sample of them."""
     every = [{link for at, link in enumerate(LINKS) if number >> at & 1} for number in range(1 << len(LINKS))]
     alive = [links for links in every if majorities(links)]
     return alive if len(alive) <= EXAMPLES else random.Random(0).sample(alive, EXAMPLES)
@@ -52,7 +57,10 @@ def test_other_links_may_work_one_way_only(seed: int) -> None:
 
 
 def writes_within_bound(first: int, open_links: set[tuple[int, int]]) -> None:
-    """Start with `first` as leader and only these links (sender, receiver): a new entry is committed in time."""
+    """Assert that a new entry is committed within `BOUND_TICKS` after all links but `open_links` have failed.
+
+    `first` leads at that moment, and each link is (sender, receiver).
+    """
     cluster = Cluster(5, seed=first)
     cluster.elect(first)
     cluster.propose("before")

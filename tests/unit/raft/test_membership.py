@@ -1,4 +1,15 @@
-"""Membership: the claims of Ongaro 4, with etcd's semantics of joint changes."""
+"""Membership: the claims of Ongaro 4, with etcd's semantics, in which a change takes effect when it is applied.
+
+`ConfState` takes (voters, outgoing, learners, learners_next, auto_leave). It is *joint* if it has outgoing voters, and
+`learners_next` are those of them that become learners afterwards. An empty `ConfChange()` leaves the joint state.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
+settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. The first leader has term 1,
+and its empty entry has index 1. The `data` of a node lists the commands that it has applied. Messages for which
+`cluster.drop` returns true are lost, until `heal`. A node with `slow_apply` applies committed entries only when the
+test calls `apply`. `cluster.watch` is called whenever a node is about to handle a Ready.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +23,13 @@ from raftkv.raft.messages import Append, AppendReply, TimeoutNow
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Role
 from tests.unit.raft.harness import FAST, Cluster, SteppedRaft
 
-ADD, LEARN, REMOVE = ConfChangeKind.ADD_VOTER, ConfChangeKind.ADD_LEARNER, ConfChangeKind.REMOVE
+ADD = ConfChangeKind.ADD_VOTER
+LEARN = ConfChangeKind.ADD_LEARNER
+REMOVE = ConfChangeKind.REMOVE
 
 
 def change(cluster: Cluster, *changes: tuple[ConfChangeKind, int]) -> ConfState:
-    """Propose a change on the leader and settle; returns the leader's conf state."""
+    """Propose a change on the leader, settle, and return the leader's conf state."""
     leader = cluster.leader()
     assert leader is not None
     leader.raft.propose_conf_change(ConfChange(changes))
@@ -61,13 +74,17 @@ class TestChanged:
     @pytest.mark.parametrize(
         ("conf", "changes"),
         [
+            # There is no joint state to leave.
             (PLAIN, []),
+            # The ID is out of range, or is named twice.
             (PLAIN, [(ADD, 0)]),
             (PLAIN, [(ADD, 1 << 64)]),
             (PLAIN, [(ADD, 5), (REMOVE, 5)]),
+            # No voter would be left.
             (PLAIN, [(REMOVE, 1), (REMOVE, 2), (REMOVE, 3)]),
             (ConfState((1,)), [(REMOVE, 1)]),
             (ConfState((1,)), [(LEARN, 1)]),
+            # A joint state must be left first.
             (ConfState((1, 2), (1, 3)), [(ADD, 4)]),
         ],
     )
@@ -77,7 +94,7 @@ class TestChanged:
 
 
 def test_a_learner_catches_up_then_votes() -> None:
-    """Ongaro 4.2.1: so it does not hold up the cluster until it has caught up."""
+    """Ongaro 4.2.1: a new node gets the log as a learner. Once it is promoted, it can even be elected."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose("a")
@@ -97,6 +114,7 @@ def test_a_change_that_needs_silent_voters_is_refused() -> None:
     leader = cluster.elect(1)
     with pytest.raises(InvalidConfChange, match="learners first"):
         leader.raft.propose_conf_change(ConfChange(((ADD, 2),)))
+    # While node 2 is down, node 3 cannot be removed, but node 2 can.
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster[2].crash()
@@ -107,6 +125,7 @@ def test_a_change_that_needs_silent_voters_is_refused() -> None:
 
 
 def test_without_strict_conf_change_it_is_accepted() -> None:
+    """With the check turned off, a single node may add a voter that it has never heard from."""
     cluster = Cluster(1, config=replace(FAST, strict_conf_change=False))
     cluster.elect(1)
     join(cluster, 2)
@@ -154,7 +173,8 @@ def test_several_changes_pass_through_a_joint_conf_state() -> None:
     cluster.watch = lambda node, ready: (
         confs.append(node.raft.conf) if not confs or confs[-1] != node.raft.conf else None
     )
-    assert change(cluster, (ADD, 4), (ADD, 5), (REMOVE, 2), (REMOVE, 3)) == ConfState((1, 4, 5))  # without a tick
+    # The leader enters and leaves the joint state without a tick.
+    assert change(cluster, (ADD, 4), (ADD, 5), (REMOVE, 2), (REMOVE, 3)) == ConfState((1, 4, 5))
     cluster.tick(3)
     assert ConfState((1, 4, 5), (1, 2, 3), auto_leave=True) in confs
     assert {cluster[node].raft.conf for node in (1, 4, 5)} == {ConfState((1, 4, 5))}
@@ -166,7 +186,10 @@ def test_several_changes_pass_through_a_joint_conf_state() -> None:
 
 @pytest.mark.parametrize("reachable", [[1, 2, 4, 5], [1, 4, 2, 3]])
 def test_a_joint_conf_state_needs_both_majorities(reachable: list[int]) -> None:
-    """Ongaro 4.3: for commitment and for elections."""
+    """Ongaro 4.3: a majority of only the old or only the new voters elects nobody.
+
+    The first two nodes of `reachable` are one such majority, and are cut off from the last two.
+    """
     cluster = Cluster(5)
     joint = ConfState((1, 4, 5), (1, 2, 3))
     for node in cluster:
@@ -185,7 +208,7 @@ def test_a_joint_conf_state_needs_both_majorities(reachable: list[int]) -> None:
 
 
 def test_a_new_leader_finishes_the_joint_change_of_a_dead_one() -> None:
-    """Ongaro 4.3."""
+    """Ongaro 4.3: the leader crashes as soon as it is in the joint state, and its successor leaves that state."""
     cluster = Cluster(4, learners=[4])
     leader = cluster.elect(1)
     leader.raft.propose_conf_change(ConfChange(((ADD, 4), (REMOVE, 1))))
@@ -213,7 +236,7 @@ def test_a_removed_leader_steps_down_and_a_successor_campaigns_at_once() -> None
 
 
 def test_of_two_nodes_the_remaining_one_can_lead() -> None:
-    """etcd #10563: the remaining node needed the removed one for its election."""
+    """After either of two nodes is removed and gone, the other must not need its vote (etcd #10563)."""
     for gone in (1, 2):
         cluster = Cluster(2)
         cluster.elect(1)
@@ -225,7 +248,7 @@ def test_of_two_nodes_the_remaining_one_can_lead() -> None:
 
 
 def test_the_remaining_node_remembers_the_removal_after_a_power_cut() -> None:
-    """Its state is not synced, and nobody is left to tell it the commit index."""
+    """The restart loses what the node has applied, and nobody is left to tell it that the removal is committed."""
     cluster = Cluster(2)
     cluster.elect(1)
     change(cluster, (REMOVE, 2))
@@ -235,7 +258,7 @@ def test_the_remaining_node_remembers_the_removal_after_a_power_cut() -> None:
 
 
 def test_a_removed_node_does_not_disturb_the_others() -> None:
-    """Ongaro 4.2.3, etcd #796."""
+    """Ongaro 4.2.3, etcd #796: node 4 never learns of its removal, and keeps campaigning in vain."""
     cluster = Cluster(4)
     leader = cluster.elect(1)
     cluster.drop = lambda envelope: envelope.to == 4
@@ -248,7 +271,7 @@ def test_a_removed_node_does_not_disturb_the_others() -> None:
 
 
 def test_a_node_campaigns_only_after_it_has_applied_committed_conf_changes() -> None:
-    """Its votes would be counted by the wrong majority, so it campaigns once it has applied the change."""
+    """With an outdated conf state the node would count the wrong majority, so its campaign waits for the apply."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster[2].slow_apply = True
@@ -256,13 +279,17 @@ def test_a_node_campaigns_only_after_it_has_applied_committed_conf_changes() -> 
     cluster.tick(2)
     cluster[2].raft.campaign()
     cluster.work()
-    roles = [cluster[2].role]
+    assert cluster[2].role is Role.FOLLOWER
     cluster[2].apply()
-    assert [*roles, cluster[2].role] == [Role.FOLLOWER, Role.PRE_CANDIDATE]
+    assert cluster[2].role is Role.PRE_CANDIDATE
 
 
 def test_the_remaining_voters_learn_of_a_removal_from_the_removed_ones() -> None:
-    """Only the removed nodes may know it. They no longer campaign, and they vote for no shorter log."""
+    """Only the removed nodes 1 and 3 know that the joint state has ended. Node 2 still needs a vote from one of them.
+
+    They refuse, because their logs are longer, and they no longer campaign. Node 2 learns the commit index from their
+    refusals, applies the change, and then wins as the only voter.
+    """
     cluster = Cluster(4)
     out = ConfChange(((REMOVE, 1), (REMOVE, 3), (REMOVE, 4)))
     log = [
@@ -292,15 +319,18 @@ def test_the_conf_state_is_a_function_of_the_log() -> None:
     leader.compact(at)
     change(cluster, (ADD, 4))
     conf = leader.raft.conf
+    # The state machine is synced, so the restart keeps all that is applied.
     leader.disk.state = list(leader.state)
     leader.restart()
     assert leader.raft.conf == conf == ConfState((1, 3, 4))
     assert leader.raft.conf_at(at) == ConfState((1, 3), learners=(4,))
+    # The conf states before the snapshot are no longer known.
     with pytest.raises(LookupError):
         leader.raft.conf_at(at - 1)
 
 
 def test_a_void_entry_changes_nothing() -> None:
+    """Two malformed conf changes and two impossible ones are applied at the indexes 2 to 5, without any effect."""
     cluster = Cluster(1)
     leader = cluster.elect(1)
     raft = leader.raft
@@ -312,6 +342,7 @@ def test_a_void_entry_changes_nothing() -> None:
 
 
 def test_encoding() -> None:
+    """A change survives its encoding, and data that is truncated or has an unknown kind of change is refused."""
     value = ConfChange(((ADD, (1 << 64) - 1), (REMOVE, 1)), b"context")
     assert ConfChange.decode(value.encode()) == value
     for data in (b"", b"\0\1", b"\0\1\7" + bytes(8), b"\xff\xff" + bytes(1000)):
@@ -321,7 +352,9 @@ def test_encoding() -> None:
 
 @pytest.mark.parametrize("obstacle", ["an unapplied change", "no commit in this term", "a transfer"])
 def test_a_leader_makes_no_change_of_its_own_accord_when_a_caller_could_not(obstacle: str) -> None:
-    """Here, the change that records the members' stores."""
+    """A leader proposes by itself to register the members' data directories (stores), but not
+    despite the `obstacle`.
+    """
     cluster = Cluster(3, stores=True)
     cluster.drop = lambda envelope: obstacle == "no commit in this term" and isinstance(envelope.message, AppendReply)
     leader = cluster.elect(1)
@@ -331,10 +364,16 @@ def test_a_leader_makes_no_change_of_its_own_accord_when_a_caller_could_not(obst
         leader.raft.transfer_leadership(2)
     cluster.tick(5)
     assert leader.role is Role.LEADER
-    assert sum(entry.kind is EntryKind.CONF_CHANGE for entry in leader.log()) == leader.slow_apply
+    # If the leader is slow to apply, its own first proposal is the unapplied change, and no second one may follow.
+    expected_changes = 1 if leader.slow_apply else 0
+    assert sum(entry.kind is EntryKind.CONF_CHANGE for entry in leader.log()) == expected_changes
 
 
 def test_a_smaller_majority_commits_and_confirms_at_once_what_it_already_has() -> None:
+    """Two nodes have an entry and have confirmed read 7.
+
+    They become a majority when the removal of node 4 is applied.
+    """
     cluster = Cluster(4)
     leader = cluster.elect(1)
     leader.slow_apply = True
@@ -342,6 +381,9 @@ def test_a_smaller_majority_commits_and_confirms_at_once_what_it_already_has() -
     cluster.cut([1, 2])
     leader.raft.read_index(7)
     index = cluster.propose("on two of four")
-    assert (leader.raft.commit, leader.reads) == (index - 1, [])
+    assert leader.raft.commit == index - 1
+    assert leader.reads == []
     leader.apply()
-    assert (leader.raft.commit, [context for context, _ in leader.raft.ready().reads]) == (index, [7])
+    assert leader.raft.commit == index
+    ready = leader.raft.ready()
+    assert [context for context, _ in ready.reads] == [7]

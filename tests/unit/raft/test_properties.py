@@ -1,8 +1,14 @@
-"""Consensus under all faults at once: messages lost, repeated, reordered and late; crashes that lose unsynced writes;
-partitions; proposals, reads, transfers, conf changes, snapshots, and right and wrong evidence.
+"""Raft stays safe under all faults at once, and makes progress once they stop.
 
-Each rule is one move. The invariants are named after Ongaro Figure 3.2 and the invariants R1 to R15. In the end, all
-faults stop, and the cluster must make progress. `RAFTKV_TEST_EXAMPLES=500` searches longer.
+The faults are lost, repeated, reordered and late messages, partitions, and crashes that lose unsynced writes. They meet
+proposals, reads, transfers, conf changes, snapshots, and right and wrong reports that the leader is dead.
+
+Five real Raft nodes run on disks and a network in memory. Messages wait in `cluster.wire` until they are delivered. A
+node's `take` handles one Ready but leaves its write pending, and `persist` finishes the oldest write.
+
+Each rule of `Consensus` is one move. `TestConsensus` lets Hypothesis choose the moves, and `test_long_walk` draws more
+of them from a seed. The invariants are those of Ongaro's Figure 3.2, and labels such as R7 refer to
+docs/internals/invariants.md. `RAFTKV_TEST_EXAMPLES=500` searches longer.
 """
 
 from __future__ import annotations
@@ -32,8 +38,8 @@ CONFIG = replace(
 NODES = st.integers(1, 5)
 
 
-class Watched(Cluster):
-    """A cluster that records all messages before they are sent."""
+class DurabilityCheckingCluster(Cluster):
+    """A cluster that asserts, for each message that is sent, that what it promises is already on the sender's disk."""
 
     def __init__(self, *, size: int, learners: tuple[int, ...], seed: int) -> None:
         self.votes: dict[tuple[int, int], int] = {}
@@ -57,30 +63,36 @@ class Consensus(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.cluster: Watched
+        self.cluster: DurabilityCheckingCluster
+        # The leader of each term, and the entries of that term in its log.
         self.leader_of: dict[int, int] = {}
-        self.leader_log: dict[int, list[Entry]] = {}  # the log of each term's leader
-        self.entry_at: dict[tuple[int, int], tuple[int, Entry]] = {}  # (index, term) -> (term before it, entry)
+        self.leader_log: dict[int, list[Entry]] = {}
+        # For each (index, term) in any log, the term of the previous entry and the entry itself.
+        self.entry_at: dict[tuple[int, int], tuple[int, Entry]] = {}
         self.applied_at: dict[int, Entry] = {}
-        self.committed: dict[int, int] = {}  # index -> term
+        # The term of each committed index, and the highest such index.
+        self.committed: dict[int, int] = {}
         self.committed_to = 0
-        self.commit_of: dict[int, tuple[object, int]] = {}  # node -> (its process, its commit index)
-        self.conf_of: dict[int, ConfState] = {}  # before the last move
-        self.asked: dict[tuple[int, int], int] = {}  # (node, context) -> the commit index when the read was requested
+        # For each node as of the last check: its `Raft` object, which a restart replaces, with its commit index.
+        self.commit_of: dict[int, tuple[object, int]] = {}
+        self.conf_of: dict[int, ConfState] = {}
+        # For each read, as (node, context), the highest committed index when it was requested.
+        self.asked: dict[tuple[int, int], int] = {}
         self.context = 0
         self.proposed = 0
 
     @initialize(seed=st.integers(0, 1 << 30), learner=st.booleans(), leader=st.integers(0, 4))
     def start(self, seed: int, learner: bool, leader: int) -> None:
+        """Create the cluster, perhaps with node 5 as a learner, and elect `leader` unless that is 0."""
         self.chance = random.Random(seed)
-        self.cluster = Watched(size=5, learners=(5,) if learner else (), seed=seed)
+        self.cluster = DurabilityCheckingCluster(size=5, learners=(5,) if learner else (), seed=seed)
         self.cluster.watch = self.look_at
         if leader:
             self.cluster[leader].raft.campaign()
             self.calm()
 
     def look_at(self, node: SteppedRaft, ready: Ready) -> None:
-        """A node is about to act on a Ready."""
+        """Check the entries that a node is about to apply, and the reads that it is about to serve."""
         for entry in ready.committed:
             known = self.applied_at.setdefault(entry.index, entry)
             assert known == entry, f"state machine safety: {node.id} applies {entry}, others {known}"
@@ -91,7 +103,9 @@ class Consensus(RuleBasedStateMachine):
     # Moves.
 
     def some_moves(self, count: int) -> None:
-        """Take what a busy scheduler might do: some writes, messages and applies."""
+        """Make `count` small steps: deliver one of the oldest messages, handle a Ready, finish a
+        write, or tick a node.
+        """
         cluster, chance = self.cluster, self.chance
         nodes = list(cluster)
         for _ in range(count):
@@ -101,6 +115,7 @@ class Consensus(RuleBasedStateMachine):
                 at = chance.randrange(min(len(cluster.wire), 8))
                 envelope = cluster.wire[at]
                 del cluster.wire[at]
+                # One message in ten is repeated later, and one in ten is lost.
                 if chance.random() < 0.1:
                     cluster.wire.append(envelope)
                 if chance.random() > 0.1 or isinstance(envelope.message, InstallSnapshot):
@@ -166,11 +181,11 @@ class Consensus(RuleBasedStateMachine):
         if self.cluster[node].up:
             self.cluster[node].raft.campaign()
 
-    @rule(node=NODES, believers=st.sets(NODES))
-    def evidence(self, node: int, believers: set[int]) -> None:
-        """Evidence against the leader, right or wrong."""
+    @rule(node=NODES, spared=st.sets(NODES))
+    def evidence(self, node: int, spared: set[int]) -> None:
+        """Tell all nodes but the `spared` ones that `node` is dead, whether or not that is true."""
         for known in self.cluster:
-            if known.up and known.id not in believers:
+            if known.up and known.id not in spared:
                 known.raft.leader_unreachable(node)
 
     @rule(heir=NODES)
@@ -225,7 +240,7 @@ class Consensus(RuleBasedStateMachine):
     # Invariants.
 
     def check(self) -> None:
-        """The cheap invariants, checked after every move."""
+        """Check the cheap invariants. This runs after every small step."""
         for node in self.cluster:
             raft = node.raft
             if not node.up:
@@ -239,6 +254,7 @@ class Consensus(RuleBasedStateMachine):
             assert raft.log.applied <= raft.log.applying <= raft.commit <= raft.log.last
 
     def check_leader(self, node: SteppedRaft) -> None:
+        """Check election safety and leader completeness, and record what the leader has committed."""
         raft = node.raft
         first = raft.term not in self.leader_of
         known = self.leader_of.setdefault(raft.term, node.id)
@@ -254,7 +270,7 @@ class Consensus(RuleBasedStateMachine):
             self.committed_to = raft.commit
 
     def check_quorum(self, node: SteppedRaft, index: int) -> None:
-        """R7: a quorum has it on disk."""
+        """Assert that a quorum has the newly committed entry on disk (R7)."""
         term = node.raft.log.term(index)
         have = {}
         for other in self.cluster:
@@ -268,6 +284,7 @@ class Consensus(RuleBasedStateMachine):
 
     @invariant()
     def election_safety(self) -> None:
+        # `chance` exists only once `start` has run.
         if hasattr(self, "chance"):
             self.check()
 
@@ -298,8 +315,10 @@ class Consensus(RuleBasedStateMachine):
 
     @invariant()
     def conf_states_in_use_are_adjacent(self) -> None:
-        """C1: majorities of adjacent conf states overlap. A node that has a change on disk knows that the change before
-        it is committed, also after a crash. So no node campaigns with a conf state that is two changes behind."""
+        """No node can campaign with a conf state that is two changes behind, whose majorities might not overlap (C1).
+
+        For that, a node that has a change on disk must know that the previous one is committed, also after a crash.
+        """
         if not hasattr(self, "chance"):
             return
         for node in self.cluster:
@@ -316,7 +335,7 @@ class Consensus(RuleBasedStateMachine):
                 assert len(unapplied) <= 1, "C2: two conf changes that are not applied"
 
     def teardown(self) -> None:
-        """All faults stop: there must be a leader, and all nodes must get what it commits."""
+        """End all faults, and assert that a leader emerges and that all members apply a new entry."""
         if not hasattr(self, "chance"):
             return
         cluster = self.cluster
@@ -347,7 +366,7 @@ class Consensus(RuleBasedStateMachine):
 
 
 def one_move(walk: Consensus, chance: random.Random) -> None:
-    """Choose moves that let the cluster make progress, most of the time."""
+    """Make one random move. The numbers are weights, which favor the moves that let the cluster make progress."""
     node, other = chance.randint(1, 5), chance.randint(1, 5)
     changes = [(chance.choice(list(ConfChangeKind)), chance.randint(1, 5)) for _ in range(chance.randint(1, 3))]
     moves: dict[Callable[[], None], int] = {
@@ -372,7 +391,7 @@ def one_move(walk: Consensus, chance: random.Random) -> None:
 
 
 def long_walk(seed: int, moves: int) -> Consensus:
-    """Many more moves than Hypothesis makes. One seed decides everything."""
+    """Make many more moves than Hypothesis does, and check all invariants. The seed decides everything."""
     chance = random.Random(seed)
     walk = Consensus()
     walk.start(seed, chance.random() < 0.5, chance.randint(0, 4))
@@ -402,7 +421,7 @@ TestConsensus = Consensus.TestCase
 
 def test_the_checks_can_fail() -> None:
     """The invariants catch a reply that is sent before its write is done."""
-    cluster = Watched(size=3, learners=(), seed=0)
+    cluster = DurabilityCheckingCluster(size=3, learners=(), seed=0)
     for message in (VoteReply(1, True), AppendReply(0, 1), HeartbeatReply(5, 1)):
         try:
             cluster.send(1, 2, message)

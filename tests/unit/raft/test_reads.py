@@ -1,4 +1,15 @@
-"""Linearizable reads: the claims of Ongaro 6.4, and the mistakes of other implementations."""
+"""Linearizable reads: the claims of Ongaro 6.4, and the mistakes of other implementations.
+
+`raft.read_index(context)` asks for a read index, where the context is any number that identifies the read. The answers
+appear in the node's `reads` as (context, index), and the contexts that Raft has given up in `dropped_reads`. The leader
+confirms reads by a *round* of heartbeats, whose number, the `token`, comes back in `HeartbeatReply(term, token)`.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. `work` does the same
+without delivering anything. With the default settings, `FAST`, a heartbeat is due on every tick, and the election
+timeout is 10 ticks. The first leader has term 1, and its empty entry has index 1. Messages for which `cluster.drop`
+returns true are lost, until `heal`. `cluster.delivered` sees every message.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +27,7 @@ def heartbeats(wire: list[Envelope]) -> int:
 
 
 def test_a_read_index_covers_everything_committed_before() -> None:
-    """On every node."""
+    """The leader and both followers get the index of the latest write."""
     cluster = Cluster(3)
     cluster.elect(1)
     index = cluster.propose("a")
@@ -37,7 +48,8 @@ def test_a_read_needs_a_majority_that_answers_afterwards() -> None:
     cluster.wait_leader(among=[3, 4, 5])
     cluster.heal()
     cluster.tick(5)
-    assert (leader.reads, leader.dropped_reads) == ([], [1])
+    assert leader.reads == []
+    assert leader.dropped_reads == [1]
 
 
 def test_all_waiting_reads_share_one_round() -> None:
@@ -50,6 +62,7 @@ def test_all_waiting_reads_share_one_round() -> None:
         leader.raft.read_index(context)
     cluster.settle()
     assert len(leader.reads) == 100
+    # One round is one heartbeat to each of the two followers.
     assert heartbeats(seen) == 2
 
 
@@ -80,6 +93,7 @@ def test_no_read_before_the_leader_has_committed_in_its_term() -> None:
     cluster.heal()
     cluster.tick(5)
     assert [context for context, _ in leader.reads] == [1]
+    # Index 3 is the new leader's own first entry.
     assert leader.reads[0][1] >= 3
     assert [context for context, _ in cluster[3].reads] == [2]
 
@@ -93,11 +107,13 @@ def test_an_answer_to_an_earlier_round_does_not_confirm_a_later_read() -> None:
     leader.raft.read_index(7)
     new = [message.token for _, message in leader.raft.ready().messages if isinstance(message, Heartbeat)]
     assert set(old).isdisjoint(new)
+    # Replies to the first round confirm only the first read, however many there are.
     leader.raft.step(2, HeartbeatReply(1, old[0]))
     leader.raft.step(2, HeartbeatReply(1, old[0]))
     leader.raft.step(3, HeartbeatReply(1, 0))
     assert len(leader.raft.ready().reads) == 1
-    leader.raft.step(3, HeartbeatReply(1, 10**9))  # a token that was never sent
+    # A token that was never sent confirms nothing.
+    leader.raft.step(3, HeartbeatReply(1, 10**9))
     assert not leader.raft.has_ready()
     leader.raft.step(3, HeartbeatReply(1, new[0]))
     assert len(leader.raft.ready().reads) == 1
@@ -128,6 +144,7 @@ def test_a_lost_forward_is_sent_again() -> None:
 
 
 def test_a_late_answer_to_an_earlier_process_confirms_nothing() -> None:
+    """The answer to a read from before a restart arrives after it, while a new read with the same context waits."""
     cluster = Cluster(3)
     cluster.elect(1)
     answers: list[Envelope] = []
@@ -183,10 +200,12 @@ def test_the_number_of_rounds_is_limited_and_further_reads_share_the_next() -> N
         cluster.work()
     cluster.settle()
     assert sorted(context for context, _ in leader.reads) == list(range(10))
+    # Two rounds begin at once, and the other eight reads share a third. Each round goes to two followers.
     assert heartbeats(seen) == 2 * 3
 
 
 def test_forwarded_reads_are_bounded() -> None:
+    """The leader queues five of 50 forwarded reads, and drops the others, which a follower would send again."""
     cluster = Cluster(3, config=replace(FAST, reads_max=5))
     leader = cluster.elect(1)
     answers: list[Envelope] = []
@@ -206,15 +225,24 @@ def test_a_deposed_leader_drops_a_read_whether_or_not_its_round_has_begun(has_ro
         leader.take()
     leader.raft.step(2, Heartbeat(leader.raft.term + 1, 0, 1))
     leader.take()
-    assert (leader.dropped_reads, leader.reads) == ([7], [])
+    assert leader.dropped_reads == [7]
+    assert leader.reads == []
 
 
 def test_a_follower_repeats_an_unanswered_request_once_in_each_interval() -> None:
-    cluster, sent_at = Cluster(3), []
+    cluster = Cluster(3)
+    sent_at = []
     cluster.elect(1)
     raft = cluster[2].raft
     began = raft.now
-    cluster.drop = lambda envelope: isinstance(envelope.message, ReadIndex) and not sent_at.append(raft.now - began)
+
+    def note_and_drop(envelope: Envelope) -> bool:
+        is_request = isinstance(envelope.message, ReadIndex)
+        if is_request:
+            sent_at.append(raft.now - began)
+        return is_request
+
+    cluster.drop = note_and_drop
     raft.read_index(7)
     cluster.settle()
     cluster.tick(2 * FAST.read_retry_ticks)

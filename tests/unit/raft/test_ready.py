@@ -1,4 +1,16 @@
-"""Ready: what may be sent when, and what does not count before it is on disk."""
+"""The Ready: what a node may send when, and what does not count before it is on disk.
+
+`raft.step(sender, message)` injects a message, and `raft.ready()` takes what the node wants to write, send and apply.
+Its `messages` may be sent at once, and its `messages_when_durable` only after the writes so far.
+`raft.persisted(ready.number)` reports such a write as done, and `log.stable` is the last durable index. `Append` takes
+(term, previous index, previous term, entries, commit), `Heartbeat` takes (term, commit, round), and `Vote` takes (term,
+last index, last term).
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. A node with `slow_disk`
+finishes a write only when the test calls `persist`. The first leader has term 1, and its empty entry has index 1. The
+`data` of a node lists the commands that it has applied.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +25,18 @@ def entry(index: int, term: int, data: bytes = b"") -> Entry:
 
 
 def acknowledged(ready: Ready, *, after: bool) -> list[int]:
+    """Return the indexes that a Ready acknowledges at once, or with `after`, those that it acknowledges after the
+    write.
+    """
     messages = ready.messages_when_durable if after else ready.messages
     return [message.index for _, message in messages if isinstance(message, AppendReply) and not message.rejected]
 
 
 def test_a_candidate_asks_for_votes_once_its_own_is_durable() -> None:
-    """The vote does not count before that either."""
+    """Pre-votes need no write, but vote requests wait for one.
+
+    Even with all other votes, the node leads only after it.
+    """
     cluster = Cluster(3)
     raft = cluster[1].raft
     raft.campaign()
@@ -30,13 +48,13 @@ def test_a_candidate_asks_for_votes_once_its_own_is_durable() -> None:
     assert ready.must_sync
     raft.step(2, VoteReply(1, True))
     raft.step(3, VoteReply(1, True))
-    roles = [raft.role]
+    assert raft.role is Role.CANDIDATE
     raft.persisted(ready.number)
-    assert [*roles, raft.role] == [Role.CANDIDATE, Role.LEADER]
+    assert raft.role is Role.LEADER
 
 
 def test_a_single_voter_waits_for_its_disk_too() -> None:
-    """etcd #14370: it committed and answered before its own write was durable."""
+    """A sole voter neither leads nor commits before its own write is durable (etcd #14370)."""
     cluster = Cluster(1)
     node = cluster[1]
     node.slow_disk = True
@@ -46,12 +64,14 @@ def test_a_single_voter_waits_for_its_disk_too() -> None:
     cluster.settle()
     node.raft.propose([b"a"])
     cluster.settle()
-    assert (node.raft.commit, node.data) == (0, [])
+    assert node.raft.commit == 0
+    assert node.data == []
     node.persist()
     cluster.settle()
     node.persist()
     cluster.settle()
-    assert (node.raft.commit, node.data) == (2, [b"a"])
+    assert node.raft.commit == 2
+    assert node.data == [b"a"]
 
 
 def test_the_leader_sends_while_its_own_disk_works() -> None:
@@ -74,7 +94,8 @@ def test_an_entry_may_be_committed_before_it_is_on_the_leaders_disk_but_not_appl
     leader = cluster.elect(1)
     leader.slow_disk = True
     cluster.propose("a")
-    assert (leader.raft.commit, leader.data) == (2, [])
+    assert leader.raft.commit == 2
+    assert leader.data == []
     leader.persist()
     cluster.settle()
     assert leader.data == [b"a"]
@@ -86,7 +107,9 @@ def test_an_acknowledgement_waits_only_for_the_write_of_its_entries() -> None:
     raft = cluster[2].raft
     raft.step(1, Append(1, 1, 1, (entry(2, 1),), 1))
     ready = raft.ready()
-    assert (acknowledged(ready, after=False), acknowledged(ready, after=True)) == ([], [2])
+    assert acknowledged(ready, after=False) == []
+    assert acknowledged(ready, after=True) == [2]
+    # Entry 1 is durable, so its acknowledgement and the reply to a heartbeat do not wait for the write of entry 2.
     raft.step(1, Append(1, 0, 0, (), 1))
     raft.step(1, Heartbeat(1, 1, 7))
     ready_2 = raft.ready()
@@ -98,14 +121,15 @@ def test_an_acknowledgement_waits_only_for_the_write_of_its_entries() -> None:
 
 
 def test_nothing_is_sent_in_a_term_that_is_not_durable() -> None:
-    """R14: also in later Readys, while the write is under way."""
+    """Replies wait for the write of a new term, also those of a later Ready that writes nothing itself (R14)."""
     cluster = Cluster(3)
     raft = cluster[2].raft
     raft.step(1, Heartbeat(4, 0, 1))
     first = raft.ready()
     raft.step(1, Heartbeat(4, 0, 2))
     second = raft.ready()
-    assert (first.messages, second.messages) == ((), ())
+    assert first.messages == ()
+    assert second.messages == ()
     assert len(first.messages_when_durable) == len(second.messages_when_durable) == 1
     assert not second.must_sync
     raft.persisted(first.number)
@@ -114,8 +138,10 @@ def test_nothing_is_sent_in_a_term_that_is_not_durable() -> None:
 
 
 def test_an_older_write_makes_no_replaced_entry_durable() -> None:
-    """The same entries leave the log and come back (ABA). If they were acknowledged too early, a crash would lose
-    them."""
+    """Entries 2 and 3 are written, replaced and written again, and all three writes are pending.
+
+    The first write must not make them count as durable, because the second one removes them from the disk again.
+    """
     cluster = Cluster(5)
     raft = cluster[1].raft
     raft.step(2, Append(2, 0, 0, (entry(1, 1), entry(2, 2), entry(3, 2)), 0))
@@ -187,7 +213,8 @@ def test_a_new_term_alone_is_reason_for_a_ready() -> None:
 
 
 def test_a_reply_that_waits_for_an_earlier_write_alone_is_reason_for_a_ready() -> None:
-    raft, append = Cluster(3)[1].raft, Append(1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b""),), 0)
+    raft = Cluster(3)[1].raft
+    append = Append(1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b""),), 0)
     raft.step(2, append)
     raft.ready()
     assert not raft.has_ready()

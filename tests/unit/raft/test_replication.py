@@ -1,4 +1,16 @@
-"""Log replication and commitment: the claims of Ongaro 3.5, 3.6 and 10.2, one test each."""
+"""Log replication and commitment: the claims of Ongaro 3.5, 3.6 and 10.2, one test each.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
+settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. The first leader has term 1,
+and its empty entry has index 1. The `data` of a node lists the commands that it has applied. Messages for which
+`cluster.drop` returns true are lost, until `heal`. `cluster.delivered` sees every message.
+
+`raft.step(sender, message)` injects a message, and `raft.ready()` takes what the node wants to write, send and apply.
+`Append` takes (term, previous index, previous term, entries, commit), `AppendReply` takes (term, index, rejected, hint
+index, hint term), and `Heartbeat` takes (term, commit, round). Against the limits in bytes, an entry counts as its data
+plus 32.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +20,7 @@ import pytest
 
 from raftkv.raft.errors import NotLeader, Overloaded
 from raftkv.raft.log import ENTRY_OVERHEAD_BYTES
-from raftkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message
+from raftkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from raftkv.raft.types import Entry, EntryKind, HardState, Role
 from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
@@ -26,12 +38,6 @@ def with_log(node: SteppedRaft, terms: list[int], term: int = 0) -> None:
 
 def terms_of(node: SteppedRaft) -> list[int]:
     return [found.term for found in node.log()]
-
-
-def sent(node: SteppedRaft, to: int) -> list[Message]:
-    """The messages from a node to another one now."""
-    ready = node.raft.ready()
-    return [message for peer, message in ready.messages + ready.messages_when_durable if peer == to]
 
 
 def test_a_command_reaches_every_log_and_state_in_one_order() -> None:
@@ -132,8 +138,7 @@ def test_the_leader_makes_any_follower_agree_with_it(follower: str) -> None:
 
 
 def test_one_refusal_skips_a_whole_term() -> None:
-    """Ongaro 3.5, after the proof; with etcd's hint of index and term. At most one round trip for each differing
-    term."""
+    """Ongaro 3.5, with etcd's hint of index and term: 120 conflicting entries cost at most one refusal per term."""
     cluster = Cluster(3)
     with_log(cluster[1], [1] * 3 + [5] * 100 + [6], 6)
     with_log(cluster[2], [1] * 3 + [2] * 60 + [3] * 60, 6)
@@ -175,7 +180,7 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
 
 
 def test_a_follower_commits_only_what_an_append_has_verified() -> None:
-    """Ongaro 3.5, R9: the unverified rest of its own log is not committed, whatever the leader says."""
+    """Ongaro 3.5, R9: a follower commits only as far as an append has shown that its log matches the leader's."""
     cluster = Cluster(3)
     with_log(cluster[2], [1, 1, 1], 1)
     raft = cluster[2].raft
@@ -189,7 +194,7 @@ def test_a_follower_commits_only_what_an_append_has_verified() -> None:
 
 
 def test_the_leader_verifies_the_log_of_a_restarted_follower_again() -> None:
-    """The leader relies on an acknowledgement from before the restart. One more append verifies the log."""
+    """After a restart, a follower no longer knows how far its log matches, so it needs another append to commit."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.propose("a")
@@ -238,7 +243,10 @@ def test_late_and_repeated_messages_change_nothing() -> None:
 
 
 def test_flow_to_a_slow_follower_is_bounded() -> None:
-    """The limits are on appends and on bytes, and no longer apply once the follower has caught up (raft PR #54)."""
+    """Both the limit on appends and that on bytes stop the leader at four appends of 132 bytes.
+
+    Once the follower has caught up, nothing counts as in flight any more (raft PR #54).
+    """
     small = replace(FAST, append_bytes_max=132)
     for config in (replace(small, inflight_appends_max=4), replace(small, inflight_bytes_max=4 * 132)):
         cluster = Cluster(3, config=config)
@@ -260,6 +268,7 @@ def test_an_append_is_cut_at_its_limit_but_takes_one_entry_of_any_size() -> None
     leader = cluster.elect(1)
     leader.raft.propose([b"x" * 60] * 5 + [b"y" * 1000] + [b"z"])
     appends = [message for to, message in leader.raft.ready().messages if to == 2 and isinstance(message, Append)]
+    # Two entries of 92 bytes fit into an append. The large one fits with neither neighbour, and goes alone.
     assert [len(append.entries) for append in appends] == [2, 2, 1, 1, 1]
 
 
@@ -289,7 +298,10 @@ def test_entries_that_keep_up_are_never_read_from_disk() -> None:
 
 
 def test_uncommitted_bytes_are_bounded() -> None:
-    """One proposal is always accepted. Committed and lost entries no longer count."""
+    """One proposal may exceed the limit, but the next is refused unless it is forced.
+
+    Entries stop counting when they are committed, or when the node stops leading.
+    """
     cluster = Cluster(3, config=replace(FAST, uncommitted_bytes_max=300))
     leader = cluster.elect(1)
     cluster.drop = lambda envelope: True
@@ -308,7 +320,7 @@ def test_uncommitted_bytes_are_bounded() -> None:
 
 
 def test_appends_and_heartbeats_carry_the_commit_index() -> None:
-    """On request, followers whose clients wait get a notice, which they do not answer."""
+    """A commit causes no message of its own, unless `notify_commit` asks for one. Such a notice gets no reply."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.tick(2)
@@ -319,7 +331,8 @@ def test_appends_and_heartbeats_carry_the_commit_index() -> None:
     assert [node.data for node in cluster] == [[b"a"], [], []]
     notices.clear()
     leader.raft.notify_commit([2])
-    leader.raft.notify_commit([2, 9])  # 2 knows it already, and 9 does not exist
+    # The second call sends nothing, because node 2 has been told, and node 9 does not exist.
+    leader.raft.notify_commit([2, 9])
     cluster.settle()
     assert [(envelope.to, envelope.message) for envelope in notices] == [(2, Heartbeat(1, 2, 0))]
     assert [node.data for node in cluster] == [[b"a"], [b"a"], []]
@@ -334,10 +347,13 @@ def test_a_broken_connection_makes_the_leader_probe() -> None:
     cluster.propose("a")
     cluster.propose("b")
     leader.raft.peer_unreachable(2)
+    # A report about an unknown node is ignored.
     leader.raft.peer_unreachable(77)
     cluster.settle()
     progress = leader.raft.status().progress[2]
-    assert (progress.state, progress.match, progress.next) == ("probe", 1, 2)
+    assert progress.state == "probe"
+    assert progress.match == 1
+    assert progress.next == 2
     cluster.heal()
     cluster.tick(2)
     assert leader.raft.status().progress[2].state == "replicate"
@@ -345,7 +361,7 @@ def test_a_broken_connection_makes_the_leader_probe() -> None:
 
 
 def test_match_never_falls_within_a_term() -> None:
-    """The acknowledgements of a follower that has lost entries do not count (D8)."""
+    """Two rejections of entries that the follower has acknowledged may be old messages, so its match index stays."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.propose("a")
@@ -356,7 +372,7 @@ def test_match_never_falls_within_a_term() -> None:
 
 
 def test_a_follower_that_contradicts_what_is_committed_is_left_alone() -> None:
-    """Log matching rules this out, so the message is ignored."""
+    """A follower's log is unchanged by appends that rewrite a committed entry, leave a hole, or have a future term."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose("a")
@@ -370,6 +386,7 @@ def test_a_follower_that_contradicts_what_is_committed_is_left_alone() -> None:
 
 
 def test_heartbeat_replies_of_other_nodes_are_ignored() -> None:
+    """Replies from an unknown node, and replies that reach a follower, raise no error and depose nobody."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     leader.raft.step(9, HeartbeatReply(1, 5))
@@ -381,13 +398,14 @@ def test_heartbeat_replies_of_other_nodes_are_ignored() -> None:
 
 @pytest.mark.parametrize("was_candidate", [False, True])
 def test_a_heartbeat_commits_nothing_that_its_leader_has_not_verified(was_candidate: bool) -> None:
-    """Not even the first entry, in which the logs may differ too."""
+    """A new leader's heartbeat says that index 1 is committed, but this node's entry 1 may differ from the leader's."""
     node = Cluster(3, config=replace(FAST, pre_vote=False))[1]
     with_log(node, [1])
     if was_candidate:
         node.raft.campaign()
     node.raft.step(2, Heartbeat(2, 1, 1))
-    assert (node.raft.leader, node.raft.commit) == (2, 0)
+    assert node.raft.leader == 2
+    assert node.raft.commit == 0
 
 
 @pytest.mark.parametrize("was_candidate", [False, True])
@@ -399,11 +417,13 @@ def test_a_heartbeat_commits_nothing_that_only_an_earlier_leader_has_verified(wa
     if was_candidate:
         raft.campaign()
     raft.step(3, Heartbeat(2, 1, 1))
-    assert (raft.leader, raft.commit) == (3, 0)
+    assert raft.leader == 3
+    assert raft.commit == 0
 
 
 def test_the_limit_on_uncommitted_bytes_counts_the_overhead_of_each_entry() -> None:
     raft = Cluster(3, config=replace(FAST, uncommitted_bytes_max=3 * (ENTRY_OVERHEAD_BYTES + 1))).elect(1).raft
+    # The limit has room for three entries of one byte each, but not for one more byte.
     raft.propose([b"a"])
     with pytest.raises(Overloaded):
         raft.propose([b"b", b"cc"])

@@ -1,4 +1,15 @@
-"""Log compaction and snapshots: the claims of Ongaro 5."""
+"""Log compaction and snapshots: the claims of Ongaro 5.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
+settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. The first leader has term 1,
+and its empty entry has index 1. The `data` of a node lists the commands that it has applied.
+
+`compact()` drops a node's applied entries from its disk, and `disk.meta.index` is the index of its snapshot. A snapshot
+arrives as one message, `InstallSnapshot(term, SnapshotMeta(index, term, members))`. `raft.step(sender, message)`
+injects a message, and `raft.ready()` takes what the node wants to write, send and apply. `raft.persisted(ready.number)`
+reports that write as done, and `log.stable` is the last durable index.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +24,7 @@ FORGETFUL = replace(FAST, cache_bytes_max=0)
 
 
 def behind(cluster: Cluster, node: int = 3) -> SteppedRaft:
-    """Compact entries on the leader that a node has missed; returns the leader."""
+    """Let `node` crash and miss the entries 2 to 6, compact those on the leader, node 1, and return the leader."""
     leader = cluster.elect(1)
     cluster[node].crash()
     for number in range(5):
@@ -29,6 +40,7 @@ def test_a_follower_that_needs_compacted_entries_gets_a_snapshot_then_entries() 
     cluster.propose("after")
     cluster[3].restart()
     cluster.tick(5)
+    # The snapshot has the leader's current state, including "after".
     assert cluster[3].disk.meta.index == 7
     cluster.propose("more")
     cluster.tick(2)
@@ -60,6 +72,7 @@ def test_a_snapshot_carries_the_conf_state() -> None:
 
 
 def install(cluster: Cluster, node: SteppedRaft, index: int, term: int) -> SnapshotMeta:
+    """Give `node` a snapshot from node 1 that ends at this index and term, and return its description."""
     meta = SnapshotMeta(index, term, cluster.conf)
     cluster.states[index, term] = [Entry(at, 1, EntryKind.NORMAL, b"s%d" % at) for at in range(1, index + 1)]
     node.raft.step(1, InstallSnapshot(node.raft.term, meta))
@@ -67,7 +80,10 @@ def install(cluster: Cluster, node: SteppedRaft, index: int, term: int) -> Snaps
 
 
 def test_an_older_snapshot_changes_nothing() -> None:
-    """R10, openraft #753: it removed newer acknowledged entries. The answer names the index that the log has."""
+    """A snapshot at index 2 must not remove acknowledged entries up to 5.
+
+    The reply names index 5 (R10, openraft #753).
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     for number in range(4):
@@ -88,17 +104,22 @@ def test_a_snapshot_of_what_the_log_holds_keeps_the_suffix() -> None:
     cluster.propose("a")
     cluster.propose("b")
     node = cluster[2]
+    # The node forgets its commit index, so the snapshot is news to it.
     node.disk.hard_state = HardState(1, 1, 0)
     node.restart()
     node.raft.step(1, InstallSnapshot(1, SnapshotMeta(2, 1, cluster.conf)))
     ready = node.raft.ready()
     assert ready.snapshot_to_install is None
-    assert (node.raft.commit, node.raft.log.last) == (2, 3)
+    assert node.raft.commit == 2
+    assert node.raft.log.last == 3
     assert [entry.index for entry in ready.committed] == [1, 2]
 
 
 def test_a_snapshot_of_something_else_replaces_the_log() -> None:
-    """R10, hashicorp/raft #697: a conflicting entry that was kept at the snapshot's index led to an endless loop."""
+    """The node's entry 2 is of term 1, and the snapshot's of term 4, so the whole log goes (R10).
+
+    In hashicorp/raft #697, a conflicting entry that was kept at the snapshot's index led to an endless loop.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose("a")
@@ -109,7 +130,9 @@ def test_a_snapshot_of_something_else_replaces_the_log() -> None:
     assert node.raft.log.last == 2
     assert not node.raft.log.has_committed
     ready = node.raft.ready()
-    assert (ready.snapshot_to_install, ready.entries, ready.messages) == (meta, (), ())
+    assert ready.snapshot_to_install == meta
+    assert ready.entries == ()
+    assert ready.messages == ()
     assert AppendReply(5, 2) in [message for _, message in ready.messages_when_durable]
     node.disk.write(ready, cluster.states)
     node.raft.persisted(ready.number)
@@ -118,6 +141,10 @@ def test_a_snapshot_of_something_else_replaces_the_log() -> None:
 
 
 def test_writes_from_before_a_snapshot_make_nothing_durable() -> None:
+    """Three writes are pending: entries 1 to 3, a snapshot at 2 that replaces them, and a new entry 3.
+
+    The first write makes nothing of the new log durable, and the new entry is applied only after the third.
+    """
     cluster = Cluster(3)
     node = cluster[2]
     node.raft.become_follower(5, 1, "test")
@@ -132,13 +159,17 @@ def test_writes_from_before_a_snapshot_make_nothing_durable() -> None:
     third = node.raft.ready()
     assert third.committed == ()
     node.raft.persisted(second.number)
-    assert (node.raft.log.stable, node.raft.log.applied) == (2, 2)
+    assert node.raft.log.stable == 2
+    assert node.raft.log.applied == 2
     node.raft.persisted(third.number)
     assert [entry.index for entry in node.raft.ready().committed] == [3]
 
 
 def test_two_snapshots_in_short_time() -> None:
-    """etcd #18055: a panic."""
+    """A second snapshot arrives before the first is written, once newer and once older.
+
+    The newest wins (etcd #18055).
+    """
     cluster = Cluster(3)
     node = cluster[2]
     node.raft.become_follower(5, 1, "test")
@@ -153,7 +184,10 @@ def test_two_snapshots_in_short_time() -> None:
 
 
 def test_until_a_snapshot_is_installed_the_earlier_conf_state_is_known() -> None:
-    """C4: the state machine is still at the older index."""
+    """Of two snapshots, only the first is written yet.
+
+    The conf state at the state machine's index must be known (C4).
+    """
     cluster = Cluster(3)
     node = cluster[2]
     later = ConfState((1, 2), learners=(3,))
@@ -164,12 +198,15 @@ def test_until_a_snapshot_is_installed_the_earlier_conf_state_is_known() -> None
     node.slow_disk = True
     assert node.persist()
     applied = node.state[-1].index
-    assert (applied, node.raft.conf_at(applied), node.raft.conf) == (2, cluster.conf, later)
+    assert applied == 2
+    assert node.raft.conf_at(applied) == cluster.conf
+    assert node.raft.conf == later
     assert node.persist()
     assert node.raft.conf_at(5) == later
 
 
 def test_a_snapshot_of_a_cluster_we_are_not_in_is_ignored() -> None:
+    """A snapshot is ignored if it does not list this node, has no voters, or is of a later term than its sender."""
     cluster = Cluster(3)
     node = cluster[2].raft
     node.step(1, InstallSnapshot(1, SnapshotMeta(9, 1, ConfState((1, 3)))))
@@ -203,6 +240,7 @@ def test_no_snapshot_is_requested_for_a_dead_node() -> None:
     leader = behind(cluster)
     asked: list[tuple[int, int]] = []
     cluster.watch = lambda node, ready: asked.extend(ready.send_snapshots)
+    # The leader takes a follower for dead after an election timeout without a reply.
     cluster.tick(FAST.election_ticks * 3)
     asked.clear()
     leader.raft.peer_unreachable(3)
@@ -212,7 +250,9 @@ def test_no_snapshot_is_requested_for_a_dead_node() -> None:
 
 
 def test_an_acknowledgement_ends_the_wait_for_a_snapshot() -> None:
-    """The follower may have got the entries in another way."""
+    """The follower may have got the entries in another way. Only an acknowledgement of all compacted ones ends the
+    wait.
+    """
     cluster = Cluster(3, config=FORGETFUL)
     leader = behind(cluster)
     progress = leader.raft.progress[3]
@@ -224,7 +264,7 @@ def test_an_acknowledgement_ends_the_wait_for_a_snapshot() -> None:
 
 
 def test_a_compacted_entry_is_never_taken_for_a_match() -> None:
-    """etcd raft 76f1249: the unknown term of a compacted entry was taken for a match."""
+    """The term of a compacted entry is unknown, and must not be taken for term 0 (etcd raft 76f1249)."""
     cluster = Cluster(3, config=FORGETFUL)
     leader = behind(cluster)
     log = leader.raft.log
@@ -234,14 +274,17 @@ def test_a_compacted_entry_is_never_taken_for_a_match() -> None:
 
 
 def test_a_snapshot_does_not_show_its_sender_to_be_the_leader() -> None:
-    """The transfer may take long. The content is valid even if the sender no longer leads."""
+    """A transfer may take long, so its sender, node 1, may no longer lead. The snapshot's content is valid all the
+    same.
+    """
     cluster = Cluster(3)
     node = cluster[2]
     node.raft.become_follower(5, 3, "test")
     install(cluster, node, 2, 4)
     assert node.raft.leader == 3
     node.raft.step(1, InstallSnapshot(7, SnapshotMeta(1, 4, cluster.conf)))
-    assert (node.raft.term, node.raft.leader) == (7, 0)
+    assert node.raft.term == 7
+    assert node.raft.leader == 0
     node.raft.step(3, Append(7, 2, 4, (), 2))
     assert node.raft.leader == 3
     cluster.work()
@@ -252,6 +295,7 @@ def test_a_leader_that_steps_down_requests_no_snapshot() -> None:
     cluster = Cluster(3, config=FORGETFUL)
     leader = behind(cluster)
     leader.raft.progress[3].become_probe()
+    # The rejection makes the leader want a snapshot, but it is deposed before its next Ready.
     leader.raft.step(3, AppendReply(1, 1, True, 1, 1))
     assert leader.raft.status().progress[3].state == "snapshot"
     leader.raft.step(2, Append(9, 0, 0, (), 0))
@@ -259,11 +303,14 @@ def test_a_leader_that_steps_down_requests_no_snapshot() -> None:
 
 
 def test_a_snapshot_from_a_deposed_leader_is_installed_all_the_same() -> None:
-    """It holds only committed entries, and may have taken long to send."""
+    """A snapshot holds only committed entries, so a node in term 5 installs one that was sent in term 2."""
     cluster = Cluster(3)
     node = cluster[3]
     node.disk.hard_state = HardState(5, 0, 0)
     node.restart()
     meta = SnapshotMeta(9, 2, cluster.conf)
     node.raft.step(1, InstallSnapshot(2, meta))
-    assert (node.raft.ready().snapshot_to_install, node.raft.term, node.raft.leader) == (meta, 5, 0)
+    ready = node.raft.ready()
+    assert ready.snapshot_to_install == meta
+    assert node.raft.term == 5
+    assert node.raft.leader == 0

@@ -1,4 +1,18 @@
-"""A voter is identified by its store: answers from another disk than the recorded one do not count."""
+"""A voter is identified by its *store*, the ID of its disk. Votes and acknowledgements from another store do not count.
+
+The membership keeps each voter's store *on record*, with an index that the store is known to have reached. `lose_disk`
+restarts a node with an empty disk and a new store. `put_back(copy)` restarts it with an earlier copy of its disk. The
+node notices that and takes a new store, unless the old store is passed too, which stands for a rollback of the whole
+volume. To detect that case, each node remembers a *promise* for each peer: the term and the committed index that it has
+seen the peer's store reach. A peer states its term and last index when it connects (`greet`).
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
+settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. `recorded()` is such a cluster
+of three, led by node 1. It has committed the command "first", and has the data directory (*store*) of each voter on
+record. The `data` of a node lists the commands that it has applied. A restart forgets the commit index, except for that
+of the last conf change. `Store(77)` is a store that is on nobody's record.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +31,12 @@ JOIN = ConfChangeKind.JOIN
 
 
 def stores(node: SteppedRaft) -> dict[int, int]:
-    """The store records that a node has."""
+    """Return the store that `node` has on record for each voter."""
     return {record.node: record.store for record in node.raft.conf.stores}
 
 
 def readmit(cluster: Cluster, node: int) -> None:
-    """Add a member back, as an operator would."""
+    """Make a member a learner that is promoted with its present store once it has caught up, as an operator would."""
     leader = cluster.leader()
     assert leader is not None
     leader.raft.propose_conf_change(ConfChange(((JOIN, node),)))
@@ -30,7 +44,7 @@ def readmit(cluster: Cluster, node: int) -> None:
 
 
 def falls_short(cluster: Cluster, node: int, *, of: int) -> bool:
-    """Whether a node's store lacks something that node `of` has seen there."""
+    """Return whether the store of `node` lacks something that the node `of` has seen there."""
     raft = cluster[node].raft
     return cluster[of].raft.promise_of(node).is_broken_by(raft.store, raft.term, raft.log.durable)
 
@@ -46,8 +60,11 @@ class TestVotes:
     """Whose votes count in an election."""
 
     @pytest.fixture
-    def cluster(self) -> Cluster:
-        """Nodes 1 and 2 have a write that node 3 lacks; then node 1 goes down."""
+    def degraded_cluster(self) -> Cluster:
+        """Return a cluster in which nodes 1 and 2 have the write "x", and nodes 1 and 3 are down.
+
+        `self.copy` is the disk of node 2 from before that write.
+        """
         cluster = recorded()
         self.copy = cluster[2].copy_disk()
         cluster[3].crash()
@@ -57,6 +74,7 @@ class TestVotes:
         return cluster
 
     def nobody_leads(self, cluster: Cluster) -> None:
+        """Assert that nodes 2 and 3 elect nobody, and that all nodes get "x" once node 1 is back."""
         cluster[3].restart()
         cluster.tick(100)
         assert cluster.leader() is None
@@ -65,18 +83,20 @@ class TestVotes:
         cluster.tick(5)
         assert all(node.data == [b"first", b"x"] for node in cluster)
 
-    def test_an_emptied_disk_does_not_elect_a_node_that_lacks_the_lost_entries(self, cluster: Cluster) -> None:
-        cluster[2].lose_disk()
-        self.nobody_leads(cluster)
+    def test_an_emptied_disk_does_not_elect_a_node_that_lacks_the_lost_entries(self, degraded_cluster: Cluster) -> None:
+        degraded_cluster[2].lose_disk()
+        self.nobody_leads(degraded_cluster)
 
-    def test_nor_does_an_older_copy(self, cluster: Cluster) -> None:
-        cluster[2].put_back(self.copy)
-        self.nobody_leads(cluster)
+    def test_nor_does_an_older_copy(self, degraded_cluster: Cluster) -> None:
+        """Node 2 runs on a copy that lacks "x", so its vote must not elect node 3, which lacks "x" too."""
+        degraded_cluster[2].put_back(self.copy)
+        self.nobody_leads(degraded_cluster)
 
-    def test_the_disk_itself_elects(self, cluster: Cluster) -> None:
-        cluster[2].restart()
-        cluster[3].restart()
-        assert cluster.wait_leader().id == 2
+    def test_the_disk_itself_elects(self, degraded_cluster: Cluster) -> None:
+        """With its own disk, node 2 is elected by the same two nodes."""
+        degraded_cluster[2].restart()
+        degraded_cluster[3].restart()
+        assert degraded_cluster.wait_leader().id == 2
 
     def test_a_refusal_from_another_store_does_not_end_a_campaign(self) -> None:
         cluster = recorded(3)
@@ -160,7 +180,8 @@ class TestComingBack:
         cluster.tick(2)
         readmit(cluster, 2)
         assert cluster[1].raft.conf == cluster[3].raft.conf
-        assert (cluster[1].raft.conf.voters, cluster[1].raft.conf.joining) == ((1, 3), (2,))
+        assert cluster[1].raft.conf.voters == (1, 3)
+        assert cluster[1].raft.conf.joining == (2,)
         cluster[2].slow_disk = False
         cluster.tick(5)
         assert cluster[1].raft.conf.voters == (1, 2, 3)
@@ -180,13 +201,15 @@ class TestComingBack:
         assert stores(cluster[1]) == known
 
     def test_a_node_that_was_away_uses_the_old_record_without_harm(self) -> None:
+        """Node 3 has the old store of the readmitted node 2 on record, but still votes for it, and so gets "x"."""
         cluster = recorded()
         old = stores(cluster[3])
         cluster[3].compact()
         cluster[2].lose_disk()
         cluster.tick(2)
         readmit(cluster, 2)
-        cluster[3].restart()  # and has forgotten its commit index
+        # The restart makes node 3 forget that the readmission is committed.
+        cluster[3].restart()
         assert stores(cluster[3]) == old
         cluster.cut([1, 2], [3])
         cluster.propose("x")
@@ -201,6 +224,7 @@ class TestSetBack:
     """A disk was set back as a whole, so the node itself does not notice."""
 
     def test_the_leader_remembers_what_it_had_even_when_it_has_caught_up(self) -> None:
+        """Node 1 keeps the promise of node 2's store, although that node catches up and node 1 stops leading."""
         cluster = recorded()
         copy = cluster[2].copy_disk()
         index = cluster.propose("x")
@@ -211,6 +235,9 @@ class TestSetBack:
         assert cluster[1].raft.promise_of(2).last >= index
 
     def test_what_is_not_committed_is_not_expected_but_no_longer_counts(self) -> None:
+        """The loss of an uncommitted entry breaks no promise, but the leader forgets the
+        acknowledgement of that entry.
+        """
         cluster = recorded(5)
         copy = cluster[2].copy_disk()
         cluster.cut([1, 2], [3, 4, 5])
@@ -222,6 +249,9 @@ class TestSetBack:
         assert cluster[1].raft.progress[2].match == 0
 
     def test_any_node_notices_when_the_record_was_renewed(self) -> None:
+        """The leader updates the recorded indexes every five entries here, so a follower can detect
+        the rollback too.
+        """
         cluster = recorded(config=replace(FAST, store_record_interval_entries=5))
         before = cluster[1].raft.store_records
         copy = cluster[2].copy_disk()
@@ -246,6 +276,7 @@ class TestSetBack:
         assert cluster[1].raft.store_records[3].last > before.last
 
     def test_also_by_an_earlier_term(self) -> None:
+        """A store that is back in an earlier term breaks its promise, even with a log as long as 99 entries."""
         cluster = recorded()
         copy = cluster[2].copy_disk()
         cluster.elect(3)
@@ -267,6 +298,7 @@ class TestSetBack:
         cluster[1].crash()
         cluster[2].put_back(copy, cluster[2].store)
         cluster[3].restart()
+        # `commit_floor` is the (term, index) of the newest entry that a connected peer has reported as committed.
         cluster[2].raft.commit_floor = (1, index)
         cluster.tick(100)
         assert cluster.leader() is None
@@ -274,6 +306,10 @@ class TestSetBack:
     @pytest.mark.parametrize("further_writes", [0, 1, 5])
     @pytest.mark.parametrize("is_compacted", [False, True])
     def test_a_node_with_lost_writes_reports_them_and_acknowledges_nothing(self, further_writes, is_compacted) -> None:
+        """Node 2's rollback goes unnoticed, so nodes 2 and 3 elect a leader that lacks the committed "x", "y" and "z".
+
+        When node 1 meets that leader, it reports the conflict and keeps its writes.
+        """
         cluster = recorded()
         copy = cluster[2].copy_disk()
         cluster[3].crash()
@@ -298,7 +334,11 @@ class TestSetBack:
 
     @pytest.mark.parametrize("is_greeted", [True, False])
     def test_what_it_lacks_is_sent_once_and_not_again_and_again(self, is_greeted: bool) -> None:
-        """A follower refuses what it has acknowledged, and the leader insists: both would be busy for ever."""
+        """A follower rejects appends after the 50 entries that it has acknowledged and lost. The leader must resend
+        them.
+
+        If it insisted on the acknowledgement, both would exchange messages for ever.
+        """
         cluster = recorded()
         copy = cluster[2].copy_disk()
         for _ in range(50):
@@ -321,6 +361,7 @@ class TestSetBack:
     def test_a_leader_whose_store_has_lost_entries_steps_down(self) -> None:
         cluster = recorded()
         leader = cluster[1]
+        # A node takes a new store when a peer shows it that its disk was rolled back.
         leader.store = leader.store.renewed(cluster.new_store().id)
         leader.raft.adopt_store(leader.store)
         assert leader.role is Role.FOLLOWER
@@ -335,13 +376,14 @@ class TestSetBack:
         cluster[3].slow_disk = True
         cluster.heal()
         cluster.tick(5)
-        assert cluster[3].raft.log.stable == 0  # of the new log
+        # The snapshot has replaced the log in memory, but is not on the disk yet.
+        assert cluster[3].raft.log.stable == 0
         cluster[3].greet(1)
         assert not falls_short(cluster, 3, of=1)
 
 
 class TestClonedElection:
-    """All disks were copied. Then all voters together may continue."""
+    """Too many disks are copies for a majority of stores on record. The voters may then elect a leader unanimously."""
 
     def test_all_voters_together_continue_and_record_the_copies(self) -> None:
         cluster = recorded()
@@ -358,6 +400,9 @@ class TestClonedElection:
 
     @pytest.mark.parametrize("pre_vote", [True, False])
     def test_copies_elect_an_original_in_a_term_that_no_one_has_used(self, pre_vote: bool) -> None:
+        """The originals of the copies may have elected another leader meanwhile, so the election skips at least 1,000
+        terms.
+        """
         cluster = recorded(config=replace(FAST, pre_vote=pre_vote))
         term = cluster[3].raft.term
         for node in (cluster[1], cluster[2]):
@@ -367,6 +412,9 @@ class TestClonedElection:
         assert cluster[3].raft.term >= term + 1000
 
     def test_nothing_is_proposed_before_the_change_that_carries_the_context(self) -> None:
+        """The leader's first change records the copies, and carries a command of the server, which may not be ready
+        (None).
+        """
         cluster = recorded()
         for node in cluster:
             node.put_back(node.copy_disk())
@@ -383,10 +431,16 @@ class TestClonedElection:
         assert raft.accepts_proposals()
 
     def test_a_store_that_it_replaced_has_no_vote_when_it_is_back(self) -> None:
+        """A unanimous election records copies for nodes 2 and 3. Then the original disk of node 2 comes back.
+
+        Nodes 4 and 5 have forgotten that the new record is committed. They must still not elect a leader with the
+        original's vote, because all three lack "x".
+        """
         cluster = recorded(5)
         for node in cluster:
             node.compact()
-        old, store = cluster[2].copy_disk(), cluster[2].store
+        old = cluster[2].copy_disk()
+        store = cluster[2].store
         for node in cluster:
             node.put_back(node.copy_disk(), node.store if node.id in (1, 4, 5) else None)
         cluster.tick(40, only=2)
@@ -419,6 +473,7 @@ class TestClonedElection:
         assert cluster.wait_leader().id != 3
 
     def test_not_without_one(self) -> None:
+        """Copies elect nobody while one voter is down."""
         cluster = recorded()
         for node in cluster:
             node.put_back(node.copy_disk())
@@ -427,6 +482,7 @@ class TestClonedElection:
         assert cluster.leader() is None
 
     def test_not_with_one_that_was_emptied(self) -> None:
+        """Copies elect nobody if one voter has an empty disk instead of a copy."""
         cluster = recorded()
         for node in cluster:
             node.put_back(node.copy_disk())
@@ -436,7 +492,7 @@ class TestClonedElection:
 
 
 class TestAdoption:
-    """A cluster of an older version gets store records."""
+    """A cluster that an older version has formed has no stores on record, until its leader records them."""
 
     def test_once_all_members_have_named_their_store(self) -> None:
         cluster = Cluster(3, stores=True)
@@ -455,6 +511,10 @@ class TestAdoption:
         assert not stores(cluster[1])
 
     def test_a_candidate_respects_a_record_that_may_be_committed(self) -> None:
+        """Node 3 has the first record in its log, but not as committed.
+
+        It must not win with the emptied node 2's vote.
+        """
         cluster = Cluster(3, stores=True)
         cluster.elect(1)
         cluster.tick(3)
@@ -473,8 +533,11 @@ class TestAdoption:
         assert cluster[3].data == [b"x"]
 
     def test_an_empty_disk_does_not_read_the_log_with_another_beginning(self) -> None:
+        """An emptied node starts with founders, which this cluster never had. It must still end with the leader's conf
+        state.
+        """
         cluster = recorded()
-        cluster.conf = ConfState((1, 2, 3), founders=(1, 2))  # what this version gives a node at its first start
+        cluster.conf = ConfState((1, 2, 3), founders=(1, 2))
         cluster[2].lose_disk()
         cluster[2].greet(1)
         cluster.tick(5)
@@ -493,11 +556,16 @@ class TestExpects:
         assert [node for node in range(1, 6) if cluster[1].raft.may_be_member(node)] == [1, 2, 3, 4]
 
     def test_a_node_that_is_being_added_accepts_any_node(self) -> None:
+        """A node that knows no members yet cannot rule anybody out."""
         cluster = recorded()
         assert cluster.add(4, ConfState(())).raft.may_be_member(9)
 
 
 def test_a_record_promises_no_entry_that_another_leader_may_remove() -> None:
+    """Nodes 1 and 2 have eight uncommitted entries when the record is updated.
+
+    It names only the commit index for them.
+    """
     cluster = recorded(5, replace(FAST, store_record_interval_entries=10))
     for number in range(12):
         cluster.propose(f"committed {number}", 1)
@@ -510,14 +578,21 @@ def test_a_record_promises_no_entry_that_another_leader_may_remove() -> None:
 
 
 def test_no_entry_is_applied_before_the_term_of_its_commit_is_durable() -> None:
+    """An append of a later term commits an entry that the node has.
+
+    The node applies it only after writing that term.
+    """
     cluster = recorded(5)
     cluster.cut([1, 2], [3, 4, 5])
-    index, node = cluster.propose("x", 1), cluster[2]
+    index = cluster.propose("x", 1)
+    node = cluster[2]
     node.slow_disk = True
     term = node.raft.term
     node.raft.step(1, Append(term + 2, index, term, (), index), cluster[1].store)
     ready = node.raft.ready()
-    assert (node.raft.commit, ready.committed, node.raft.has_ready()) == (index, (), False)
+    assert node.raft.commit == index
+    assert ready.committed == ()
+    assert node.raft.has_ready() is False
     node.raft.persisted(ready.number)
     assert [entry.index for entry in node.raft.ready().committed] == [index]
 
@@ -527,10 +602,15 @@ def test_no_entry_is_applied_before_the_term_of_its_commit_is_durable() -> None:
     [(True, 0, False, False), (True, 0, True, True), (False, 0, False, True), (False, 1, False, False)],
 )
 def test_a_peer_needs_a_snapshot_only_if_it_lacks_the_first_conf_state(founding, last, blank, needs_snapshot) -> None:
-    """Without `founding`, an older version has formed the cluster."""
+    """No entry holds the first conf state, so a peer that starts with another one cannot replay the log.
+
+    That applies to a `blank` peer, which knows no members, and to an empty one (`last` is 0) if an older version has
+    formed the cluster (`founding` is False).
+    """
     cluster = Cluster(3, stores=True, founding=founding)
     raft = cluster.wait_leader().raft
     peer = next(iter(raft.progress))
+    # The second greeting replaces what the first has said.
     raft.peer_connected(peer, Store(77), 0, 0, blank=True)
     raft.peer_connected(peer, Store(77), 0, last, blank=blank)
     assert (77 in raft.stores_needing_snapshot) == needs_snapshot
@@ -538,7 +618,7 @@ def test_a_peer_needs_a_snapshot_only_if_it_lacks_the_first_conf_state(founding,
 
 @pytest.mark.parametrize(("voters", "last"), [((), 0), ((1, 2), 1)])
 def test_a_node_that_knows_no_members_does_not_replay_the_log_of_a_first_leader(voters, last) -> None:
-    """No entry holds the first membership, so such a node needs a snapshot."""
+    """No entry holds the first membership, so a node without `voters` ignores entry 1, and waits for a snapshot."""
     raft = Raft(2, FAST, FakeDisk(ConfState(voters)), 0, Random(0), Store(20))
     raft.step(1, Append(1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b""),), commit=1), Store(10))
     assert raft.log.last == last
@@ -546,7 +626,7 @@ def test_a_node_that_knows_no_members_does_not_replay_the_log_of_a_first_leader(
 
 @pytest.mark.parametrize(("terms_ahead", "missing", "is_probed"), [(0, 0, False), (0, 1, True), (1, 1, False)])
 def test_a_greeting_resets_a_peers_progress_only_if_it_lacks_what_it_acknowledged(terms_ahead, missing, is_probed):
-    """In a later term, another leader may have replaced those entries."""
+    """A peer in a later term may lack acknowledged entries, because another leader may have replaced them."""
     cluster = recorded()
     raft = cluster[1].raft
     raft.peer_connected(2, cluster[2].store, raft.term + terms_ahead, raft.log.last - missing)

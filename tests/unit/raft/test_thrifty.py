@@ -1,4 +1,14 @@
-"""Single entries and reads go to a bare majority first, and to the others a tick later, which never delays anyone."""
+"""Thrifty replication: a single small entry, or a round for reads, goes first to just enough followers for a majority.
+
+Those are the leader's *preferred* followers. The *skipped* ones get the missing entries in one message, after a tick
+without new entries or with the next heartbeat. `heartbeat_targets()` returns the followers to which a round for reads
+goes, or None for all of them.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. `tick(only=1)` ticks
+only node 1. Here, entries of up to 1,000 bytes count as small. A node's `state` lists its applied entries, and `data`
+their commands. `wants_commit_notice` means that a client of that follower, such as a watch, waits for commits.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +26,7 @@ THRIFTY = replace(FAST, heartbeat_ticks=5, election_ticks=20, thrifty_bytes_max=
 
 
 def thrifty(size: int = 5) -> tuple[Cluster, SteppedRaft]:
-    """A cluster led by node 1, which has preferred followers."""
+    """Return a cluster and its leader, node 1, which has chosen its preferred followers."""
     cluster = Cluster(size, config=THRIFTY)
     leader = cluster.elect(1)
     cluster.propose("first")
@@ -26,7 +36,7 @@ def thrifty(size: int = 5) -> tuple[Cluster, SteppedRaft]:
 
 
 def appends(cluster: Cluster, kind: type[Append | Heartbeat] = Append) -> list[NodeId]:
-    """The nodes that get appends with entries (or heartbeats) from now on."""
+    """Return a list that collects, from now on, the receiver of each append with entries, or of each heartbeat."""
     receivers: list[NodeId] = []
 
     def delivered(envelope: Envelope, ok: bool) -> None:
@@ -39,6 +49,7 @@ def appends(cluster: Cluster, kind: type[Append | Heartbeat] = Append) -> list[N
 
 
 def others(leader: SteppedRaft) -> set[NodeId]:
+    """Return the followers that the leader skips."""
     return set(leader.raft.progress) - set(leader.raft.thrifty._preferred)
 
 
@@ -64,7 +75,8 @@ def test_the_others_get_what_they_miss_after_a_quiet_tick_as_one_message() -> No
 
 def test_during_steady_writes_the_others_catch_up_once_in_a_heartbeat_interval() -> None:
     cluster, leader = thrifty()
-    skipped, receivers = others(leader), appends(cluster)
+    skipped = others(leader)
+    receivers = appends(cluster)
     for _ in range(4 * THRIFTY.heartbeat_ticks):
         cluster.propose("steady")
         cluster.tick(only=1)
@@ -116,7 +128,8 @@ def test_large_and_overlapping_entries_go_to_all() -> None:
     cluster.propose("x" * 2000)
     assert sorted(receivers) == [2, 3, 4, 5]
     for each in (2, 3, 4, 5):
-        cluster.block(each, 1)  # its acknowledgements do not arrive
+        # No acknowledgement arrives, so the next two entries are uncommitted at the same time.
+        cluster.block(each, 1)
     cluster.propose("under way")
     receivers.clear()
     cluster.propose("next")
@@ -135,6 +148,7 @@ def test_a_follower_whose_client_waits_is_not_skipped() -> None:
     asking = max(others(leader))
     receivers = appends(cluster)
     leader.raft.propose([b"forwarded"])
+    # The replica calls this for the follower that has forwarded the command.
     leader.raft.include_in_next_append(asking)
     cluster.settle()
     assert sorted(receivers) == sorted({*leader.raft.thrifty._preferred, asking})
@@ -151,6 +165,7 @@ def test_a_follower_that_wants_commit_notices_is_not_skipped() -> None:
 
 
 def test_after_a_change_of_members_others_are_preferred() -> None:
+    """One follower is no longer enough for a majority of five voters, so the leader gives up its choice."""
     cluster, leader = thrifty(3)
     (preferred,) = leader.raft.thrifty._preferred
     conf = leader.raft.conf
@@ -160,7 +175,9 @@ def test_after_a_change_of_members_others_are_preferred() -> None:
 
 
 def test_a_follower_that_catches_up_gets_an_append_after_each_acknowledgement() -> None:
-    """Seed 53 of 7 nodes: a new member got only one append per tick, because it was skipped."""
+    """A follower that lacks 100 entries, at one per append, gets them in 20 ticks. If it were skipped, it would need
+    100.
+    """
     cluster = Cluster(5, config=replace(THRIFTY, append_bytes_max=1, inflight_appends_max=1))
     leader = cluster.elect(1)
     behind = 5
@@ -240,7 +257,8 @@ def test_after_a_leaders_death_skipped_followers_catch_up() -> None:
         if node.up:
             node.raft.leader_unreachable(1)
     winner = cluster.wait_leader(ticks=10, among=[2, 3, 4, 5])
-    assert winner.id not in skipped  # an acknowledged write is never lost
+    # Only the preferred followers have the acknowledged write, so one of them must win.
+    assert winner.id not in skipped
     cluster.tick(THRIFTY.heartbeat_ticks)
     assert all(node.state[index - 1].data == b"acknowledged" for node in cluster if node.up)
 
@@ -258,10 +276,12 @@ def test_notified_followers_apply_the_entry_without_time_passing() -> None:
     receivers = appends(cluster, Heartbeat)
     leader.raft.notify_commit_to_all()
     cluster.tick(2, only=1)
-    assert receivers == []  # they know everything already
+    # A second notice sends nothing, because all followers know the commit index.
+    assert receivers == []
 
 
 def test_a_skipped_follower_stays_skipped_while_an_entry_is_under_way() -> None:
+    """A commit notice sends no entries before they are committed, so that one message can later carry both."""
     cluster, leader = thrifty()
     for peer in leader.raft.thrifty._preferred:
         cluster[peer].slow_disk = True
@@ -321,8 +341,10 @@ def test_nobody_is_skipped_if_a_preferred_follower_may_not_answer_in_time(fault:
     "change", [{"outgoing": (1, 4, 5)}, {"founders": (1, 4, 5)}, {}], ids=["joint", "new", "cloned_election"]
 )
 def test_nobody_is_skipped_while_a_majority_is_not_enough(change: dict[str, object]) -> None:
+    """A joint conf state, a bootstrap, and a cluster on copied disks each need more than a simple majority."""
     raft = thrifty()[1].raft
-    raft.conf, raft.cloned_election = replace(raft.conf, **change), not change
+    raft.conf = replace(raft.conf, **change)
+    raft.cloned_election = not change
     assert raft.thrifty.heartbeat_targets() is None
 
 

@@ -1,4 +1,16 @@
-"""Leadership transfer: the claims of Ongaro 3.10."""
+"""Leadership transfer: the claims of Ongaro 3.10.
+
+The leader sends `TimeoutNow(term, last index)` only once the target has the whole log, and has answered a heartbeat
+that was sent during the transfer. It aborts the transfer after an election timeout, and then appends an empty entry,
+which makes a late `TimeoutNow` out of date. `lead_transferee` is the target, or 0.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
+delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
+settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. The first leader has term 1,
+and its empty entry has index 1. The `data` of a node lists the commands that it has applied. Messages for which
+`cluster.drop` returns true are lost, until `heal`. A node with `slow_apply` applies committed entries only when the
+test calls `apply`.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +26,7 @@ from raftkv.raft.types import ConfChange, ConfChangeKind, Role
 from tests.unit.raft.harness import FAST, Cluster, Envelope
 
 IDLE = replace(FAST, quiet_heartbeats=True, thrifty_bytes_max=1024)
+"""An idle leader asks for few replies to its heartbeats, and sends a small entry to only one follower at first."""
 
 
 def hold(cluster: Cluster, is_held: Callable[[Envelope], bool]) -> list[Envelope]:
@@ -80,7 +93,7 @@ def test_the_leader_refuses_proposals_during_a_transfer_and_goes_on_if_it_fails(
 
 
 def test_a_late_timeout_now_of_an_aborted_transfer_deposes_no_leader() -> None:
-    """raft-rs #234: it arrived after the abort and won an election."""
+    """`TimeoutNow` arrives after the abort, and the target must ignore it (raft-rs #234)."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     held = hold(cluster, lambda envelope: isinstance(envelope.message, TimeoutNow))
@@ -95,6 +108,10 @@ def test_a_late_timeout_now_of_an_aborted_transfer_deposes_no_leader() -> None:
 
 
 def test_even_a_target_that_missed_the_abort_does_not_win() -> None:
+    """The target lacks the entry of the abort, so it obeys the late `TimeoutNow`.
+
+    The voters with that entry refuse it.
+    """
     cluster = Cluster(3)
     leader = cluster.elect(1)
     held: list[Envelope] = []
@@ -134,6 +151,7 @@ def test_a_lost_heartbeat_only_delays_the_transfer() -> None:
 
 @pytest.mark.parametrize("config", [FAST, IDLE])
 def test_a_target_that_hangs_throughout_a_transfer_deposes_no_leader_when_it_wakes(config: RaftConfig) -> None:
+    """The target has never answered, so there is no `TimeoutNow` among the messages that it finds."""
     cluster = Cluster(3, config=config)
     leader = cluster.elect(1)
     cluster.tick(5)
@@ -175,6 +193,9 @@ def test_a_target_that_answers_but_never_campaigns_does_not_prolong_the_transfer
 
 
 def test_replies_that_were_in_flight_when_the_transfer_began_do_not_count() -> None:
+    """Old replies show that the target has the whole log, but not that it still runs, so no
+    `TimeoutNow` is sent yet.
+    """
     cluster = Cluster(3)
     leader = cluster.elect(1)
     in_flight = hold(cluster, lambda envelope: envelope.sender == 2)
@@ -224,6 +245,10 @@ def test_a_transfer_waits_for_no_tick_with_quiet_heartbeats_or_a_skipped_target(
 
 
 def test_the_hanging_successor_of_a_removed_leader_deposes_no_later_leader() -> None:
+    """The removed leader sends `TimeoutNow` to node 5, which hangs until the others have elected somebody.
+
+    Node 5 then campaigns, but in a term that the others have already reached.
+    """
     cluster = Cluster(5)
     leader = cluster.elect(1)
     unread = hold(cluster, lambda envelope: envelope.to == 5 and leader.role is not Role.LEADER)
@@ -243,6 +268,7 @@ def test_the_hanging_successor_of_a_removed_leader_deposes_no_later_leader() -> 
 
 
 def test_a_timeout_now_from_another_node_is_ignored() -> None:
+    """A follower ignores `TimeoutNow` from a node that does not lead, and one that names another last index."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster[2].raft.step(3, TimeoutNow(1, 1))
@@ -253,12 +279,14 @@ def test_a_timeout_now_from_another_node_is_ignored() -> None:
 def test_a_target_that_cannot_lead_is_refused() -> None:
     cluster = Cluster(3, learners=[3])
     leader = cluster.elect(1)
+    # These are a learner, an unknown node, and no node at all.
     for target in (3, 9, 0):
         with pytest.raises(InvalidTransferee):
             leader.raft.transfer_leadership(target)
     with pytest.raises(NotLeader):
         cluster[2].raft.transfer_leadership(1)
-    leader.raft.transfer_leadership(1)  # it leads already
+    # A transfer to the leader itself does nothing.
+    leader.raft.transfer_leadership(1)
     assert leader.raft.accepts_proposals()
 
 
@@ -270,7 +298,7 @@ def test_vote_requests_say_that_the_leader_has_asked_for_the_election() -> None:
     cluster[1].raft.transfer_leadership(2)
     cluster.settle()
     votes = [envelope.message for envelope in seen if isinstance(envelope.message, Vote)]
-    assert votes == [Vote(2, 1, 1, True)] * 2
+    assert votes == [Vote(term=2, last_index=1, last_term=1, transfer=True)] * 2
 
 
 def test_another_target_replaces_the_first() -> None:
@@ -300,7 +328,7 @@ def test_a_leader_that_steps_down_under_load_has_a_successor_at_once() -> None:
 
 
 def test_a_target_that_is_slow_to_apply_deposes_no_leader_after_the_abort() -> None:
-    """It campaigns only after it has applied a conf change. By then, the leader may have given up the transfer."""
+    """The target postpones its campaign until it has applied a conf change, and drops it if the transfer has ended."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster[2].slow_apply = True

@@ -1,4 +1,6 @@
-"""Runs bare Raft nodes with production's settings on machines that stall and on links that delay, as TCP does."""
+"""Runs real Raft nodes with production's settings on fake machines that stall and fake links that
+delay, as TCP does.
+"""
 
 import random
 from collections import defaultdict, deque
@@ -14,7 +16,11 @@ def never(_random):
 
 
 class Weather:
-    """`stall` draws for how many ticks a node stops after a tick, and `delay` how long a message takes."""
+    """A cluster that node 1 has led for 4 s, on links that hold messages back but neither lose nor reorder them.
+
+    `stall` draws for how many ticks a node stops after a tick, and `delay` for how many a message is under way. Both
+    draw 0 until a test replaces them. `stalled_until` freezes a single node.
+    """
 
     def __init__(self, size=3, seed=0):
         self.cluster = Cluster(size, config=RaftConfig.for_node(), seed=seed)
@@ -28,9 +34,11 @@ class Weather:
 
     @property
     def elections(self):
+        """The number of terms that have begun since the first."""
         return max(node.raft.term for node in self.cluster) - 1
 
     def cut(self, these, those, ticks):
+        """Hold back all messages between two groups of nodes for `ticks`."""
         for a in these:
             for b in those:
                 self.cut_until[a, b] = self.cut_until[b, a] = self.now + ticks
@@ -63,5 +71,6 @@ class Weather:
         return self.now - began
 
     def failover_ticks(self):
+        """Cut the leader off, and return the number of ticks until another node leads."""
         self.cut([self.cluster.leader().id], self.cluster.nodes, 100 * SECOND)
         return self.ticks_until_next_leader()
