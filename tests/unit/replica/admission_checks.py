@@ -1,4 +1,4 @@
-"""A node with an admission check, and greetings for it."""
+"""Builds a real `AdmissionCheck` on a real `Raft`, with a fake host and a log in memory, and greetings for it."""
 
 from __future__ import annotations
 
@@ -23,11 +23,16 @@ from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.sim.disk import SimLog
 
 FORMED = ConfState((1, 2, 3), stores=tuple(StoreRecord(node, 10 * node, 5) for node in (1, 2, 3)))
+"""Three voters that have finished their bootstrap, and have the stores 10, 20 and 30 on record."""
 FORMING = ConfState((1, 2, 3), founders=(1, 2))
-OURS, OTHER = History(7, began_s=100), History(8, began_s=200)
+"""The same voters before the end of their bootstrap, with no store on record."""
+OURS = History(7, began_s=100)
+OTHER = History(8, began_s=200)
 
 
-class Host:
+class RecordingAdmissionHost:
+    """Stands for the node around the check. Every method does nothing, and adds its name to `calls`."""
+
     def __init__(self) -> None:
         self.machine = SimpleNamespace(has_had_restrictions=False, has_had_rollback=False)
         self.calls = []
@@ -37,6 +42,7 @@ class Host:
 
 
 def log_at(index: int, conf: ConfState) -> SimLog:
+    """Return a log that consists of a snapshot at `index` in term 1, or an empty log if `index` is 0."""
     log = SimLog(conf)
     if index:
         log.install(SnapshotMeta(index, 1, conf), HardState(1, 0, index), "state-1")
@@ -44,8 +50,9 @@ def log_at(index: int, conf: ConfState) -> SimLog:
 
 
 def node(history: History = OURS, conf: ConfState = FORMED, index: int = 10, rejoins: bool = False):
-    """Node 1, with store 10."""
-    raft, host = Raft(1, RaftConfig(), log_at(index, conf), index, random.Random(1), Store(10)), Host()
+    """Return the admission check, the Raft and the host of node 1, which has store 10 and is in cluster 5."""
+    raft = Raft(1, RaftConfig(), log_at(index, conf), index, random.Random(1), Store(10))
+    host = RecordingAdmissionHost()
     return (
         AdmissionCheck(raft, history, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=rejoins),
         raft,
@@ -54,5 +61,6 @@ def node(history: History = OURS, conf: ConfState = FORMED, index: int = 10, rej
 
 
 def hello(store: int = 20, history: History | None = OURS, **fields) -> Greeting:
+    """Return the greeting of a peer that agrees with a default `node()`, and has its store 10 on record."""
     usual = Greeting(cluster_id=5, level=FEATURE_LEVEL, store=Store(store), term=1, last=10, history=history)
     return replace(usual, **{"applied": 10, "has_data": True, "is_formed": True, "yours": Promise(10), **fields})

@@ -1,4 +1,7 @@
-"""Replicas without a network: the test delivers every message, and says when each disk has finished a write."""
+"""Real `Replica` and `Raft` objects, with a fake disk, network and state machine that a test advances by hand.
+
+The test delivers every message, and says when each disk has finished a write.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,19 @@ CONFIG = RaftConfig(heartbeat_ticks=1, election_ticks=10, disk_stall_ticks=1000)
 
 
 class SteppedReplica:
-    """One replica; its state machine answers each command with `(index, payload)`."""
+    """One replica. Its fake state machine answers each command with `(index, payload)`."""
 
     def __init__(self, node_id: int, voters: Iterable[int], **options: int) -> None:
         self.id = node_id
         self.log = SimLog(ConfState(tuple(voters)))
         self.options = options
-        self.out: list[tuple[int, PeerMessage]] = []  # sent, but not delivered yet
-        self.writes: list[Persist] = []  # under way
-        self.entries: list[Entry] = []  # applied
+        # The messages that were sent but not delivered yet, each with its receiver.
+        self.out: list[tuple[int, PeerMessage]] = []
+        # The writes that the disk has not finished yet.
+        self.writes: list[Persist] = []
+        # The applied entries.
+        self.entries: list[Entry] = []
+        # The callers that got a result, whose read may be served, or whose command has an unknown outcome.
         self.results: list[tuple[object, object]] = []
         self.reads: list[object] = []
         self.unknown: list[object] = []
@@ -87,7 +94,7 @@ class SteppedReplica:
         return self.replica.propose(1, payload, payload)
 
     def payloads(self) -> list[list[bytes]]:
-        """The payloads of the commands in each applied entry; entries without commands are left out."""
+        """Return the payloads of the commands in each applied entry. Entries without commands are left out."""
         by_entry = [
             [payload for group in decode_batch(entry.data) for _, _, payload in group.commands]
             for entry in self.entries
@@ -95,26 +102,28 @@ class SteppedReplica:
         return [payloads for payloads in by_entry if payloads]
 
     def answered(self) -> list[object]:
-        """The callers that have got a result."""
+        """Return the callers that have got a result."""
         return [waiter for waiter, _ in self.results]
 
     def forwards(self) -> list[Forward]:
+        """Return the undelivered messages with which this node forwards commands to a leader."""
         return [message for _, message in self.out if isinstance(message, Forward)]
 
 
 class Table:
-    """Several nodes, and the messages between them."""
+    """A cluster of the replicas 1 to `count`, and the messages between them. `options` go to each `Replica`."""
 
     def __init__(self, count: int, **options: int) -> None:
         voters = range(1, count + 1)
         self.nodes = {node_id: SteppedReplica(node_id, voters, **options) for node_id in voters}
-        self.cut: set[int] = set()  # nodes that neither get nor send messages
+        # These nodes neither get nor send messages. `settle` and `tick` also leave them frozen.
+        self.cut: set[int] = set()
 
     def __getitem__(self, node_id: int) -> SteppedReplica:
         return self.nodes[node_id]
 
     def deliver(self, *kinds: type) -> bool:
-        """Deliver the messages that were sent, or only those of `kinds`; returns whether there were any."""
+        """Deliver the messages that were sent, or only those of `kinds`. Return whether any has arrived."""
         delivered = False
         for node in self.nodes.values():
             chosen = [(to, message) for to, message in node.out if not kinds or isinstance(message, kinds)]

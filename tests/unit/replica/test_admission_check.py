@@ -1,4 +1,25 @@
-"""Which peers a node admits. tests/sim/test_operator.py plays whole clusters; these are the cases that it lacks."""
+"""`AdmissionCheck` decides which peers a node talks to, and whether the node may lead, vote and serve.
+
+tests/sim/test_operator.py plays whole clusters. This file has the cases that the simulation does not reach.
+
+A *store* is the random ID of a data directory, and the membership keeps each voter's store *on record*. A *history*
+identifies one bootstrap or restore. A node is *unbound* (`History()`) until it adopts a history's ID, `origin` is the
+hash of the backup that it began with, and `LEGACY` is the history of versions that had none. A *rival* is a peer of
+another history. A history that meets an earlier one that still runs is *superseded*, and never serves again. A node is
+a *latecomer* if its cluster was formed without its store. Two logs have *forked* if their committed entries conflict.
+
+`node(history, conf, index)` returns a real check, a real Raft, and a fake host that lists the names of its `calls`. By
+default this is node 1 of cluster 5, with store 10, the history `OURS`, a log up to index 10 in term 1, and no leader.
+`OTHER` began later than `OURS`. In the membership `FORMED`, the voters 1, 2 and 3 have the stores 10, 20 and 30 on
+record. In `FORMING` the bootstrap is unfinished, nothing is on record, and nodes 1 and 2 are the founders.
+
+`hello(store=20, history=OURS, ...)` is the greeting of a peer that agrees with such a node. Its `yours` is what the
+peer has on record for node 1: `Promise(10)` by default, and `Promise()` for nothing. `check.admit(peer, greeting)`
+returns a `PeerCaller` for an admitted stream, or a `GreetingRefusal`. `check.screen` says whether a message on that
+stream may be handled, and `check.standing` is the status that the node reports to operators.
+
+`recorded()` is a cluster of three real Raft nodes in memory, led by node 1, with all stores on record.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +54,23 @@ from raftkv.sim.disk import SimLog
 from raftkv.state.commands import JUMP_CONTEXT
 from raftkv.state.store import StateDamaged
 from tests.unit.raft.harness import recorded
-from tests.unit.replica.admission_checks import FORMED, FORMING, OTHER, OURS, Host, hello, log_at, node
+from tests.unit.replica.admission_checks import (
+    FORMED,
+    FORMING,
+    OTHER,
+    OURS,
+    RecordingAdmissionHost,
+    hello,
+    log_at,
+    node,
+)
 
 
 @pytest.mark.parametrize(
     ("feature", "level"), [("has_had_restrictions", RESTRICTIONS_LEVEL), ("has_had_rollback", ROLLBACK_LEVEL)]
 )
 def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: str, level: int) -> None:
+    """A peer below a feature's level is admitted until the cluster has used that feature."""
     check, _, host = node(LEGACY)
     older = hello(history=None, level=level - 1)
     assert isinstance(check.admit(2, older), PeerCaller)
@@ -49,41 +80,59 @@ def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: st
 
 
 def test_the_first_version_is_refused_once_stores_are_on_record() -> None:
+    """The first version greets with nothing but the cluster ID, and cannot take part in recording stores."""
     first = Greeting(cluster_id=5)
-    assert isinstance(node(LEGACY, ConfState((1, 2, 3)))[0].admit(2, first), PeerCaller)
-    assert "registers data directories" in node(LEGACY)[0].admit(2, first).reason
+    without_records, _, _ = node(LEGACY, ConfState((1, 2, 3)))
+    assert isinstance(without_records.admit(2, first), PeerCaller)
+    with_records, _, _ = node(LEGACY)
+    assert "registers data directories" in with_records.admit(2, first).reason
 
 
 @pytest.mark.parametrize(("store", "yours", "is_admitted"), [(20, 99, True), (21, 10, True), (21, 99, False)])
 def test_an_older_version_is_foreign_only_if_no_record_ties_it_to_this_node(store, yours, is_admitted) -> None:
+    """A peer that names no history is admitted if its store is on record here (20), or it has ours on record (10)."""
     answer = node()[0].admit(2, hello(store, None, level=3, yours=Promise(yours)))
     assert isinstance(answer, PeerCaller) == is_admitted
 
 
 def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() -> None:
+    """An upgraded node adopts the history of a peer that has it on record."""
     upgraded, _, _ = node(LEGACY)
     assert isinstance(upgraded.admit(2, hello()), PeerCaller)
     assert upgraded.history == OURS
+    # Until then its peers refuse it, but they do not take it for an earlier cluster to which they must give way.
     peer, _, _ = node()
     assert isinstance(peer.admit(2, hello(history=LEGACY, leader=4)), GreetingRefusal)
-    assert (peer.history, peer.standing) == (OURS, standing.GOOD), "it is no older history to give way to"
+    assert peer.history == OURS
+    assert peer.standing == standing.GOOD
 
 
 def test_a_node_that_joined_under_an_older_leader_is_no_earlier_history() -> None:
+    """Node 4 has the history `LEGACY` and a leader, but it has this node on record, so it belongs
+    to the same cluster.
+    """
     check, _, _ = node()
-    check.admit(4, hello(40, LEGACY, leader=2, applied=12, last=12))  # ahead of the leader's own stream
-    assert (check.history, check.standing) == (OURS, standing.GOOD)
+    # Node 4 greets before the leader does, and is further ahead than this node.
+    check.admit(4, hello(40, LEGACY, leader=2, applied=12, last=12))
+    assert check.history == OURS
+    assert check.standing == standing.GOOD
 
 
 def test_the_records_say_which_history_was_first_even_if_the_clocks_do_not() -> None:
+    """If a voter on record in one history turns up in another, the history with the record is the earlier one."""
     check, _, _ = node()
+    # Node 2 is on record here, so its new history is the later one, although its clock says otherwise.
     check.admit(2, hello(21, replace(OTHER, began_s=0), leader=4, yours=Promise()))
     assert not check.history.is_superseded
+    # Node 4 has another store on record for this node, so its history is the earlier one, despite its clock.
     check.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
     assert check.history.is_superseded
 
 
 def test_a_node_that_has_returned_from_a_second_cluster_does_not_prove_that_one_earlier() -> None:
+    """A latecomer has left the later history `OTHER` for `OURS`. Its record in `OTHER` is no evidence, so the clocks
+    decide.
+    """
     returned, _, _ = node(replace(OURS, is_latecomer=True))
     returned.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
     assert not returned.history.is_superseded
@@ -96,49 +145,73 @@ def test_an_unrelated_cluster_that_dials_a_reused_address_changes_nothing() -> N
     check, _, host = node(OTHER, rejoins=True)
     refusal = check.admit(4, hello(40, cluster_id=6, leader=4, yours=Promise()))
     assert "cluster ID mismatch" in refusal.reason
-    assert (check.standing, set(host.calls)) == (standing.GOOD, {"term_starts"})
+    # The check has only read from its host. It has saved nothing and has not started over, despite `rejoins`.
+    assert check.standing == standing.GOOD
+    assert set(host.calls) == {"term_starts"}
 
 
 def test_a_founder_that_meets_the_cluster_during_an_election_drops_out_of_it() -> None:
+    """An empty founder campaigns, and then learns that the cluster is formed, with store 11 on record in its place.
+
+    It gives up its candidacy, and ignores the vote request of another empty node.
+    """
     check, raft, _ = node(History(), FORMING, index=0)
     blank = check.admit(2, hello(21, History(), last=0, applied=0, has_data=False, is_formed=False, yours=Promise()))
     raft.campaign()
+    assert raft.role.name != "FOLLOWER"
     check.admit(3, hello(30, yours=Promise(11)))
     assert raft.role.name == "FOLLOWER"
     assert not check.screen(blank, Vote(1, 0, 0, transfer=False))
 
 
 def test_no_vote_is_given_before_every_running_voter_could_say_what_it_knows() -> None:
+    """A node that has just started ignores vote requests, but not heartbeats, until all voters have greeted it.
+
+    The newest commit that a connected peer reports becomes `commit_floor`, the (term, index) that a candidate must
+    have.
+    """
     check, raft, _ = node()
-    candidate, vote = check.admit(2, hello()), Vote(2, 10, 1, transfer=False)
+    candidate = check.admit(2, hello())
+    vote = Vote(2, 10, 1, transfer=False)
     assert not check.trusts(candidate)
-    assert (check.screen(candidate, vote), check.screen(candidate, Heartbeat(2, 0, 1))) == (False, True)
+    assert not check.screen(candidate, vote)
+    assert check.screen(candidate, Heartbeat(2, 0, 1))
     witness = check.admit(3, hello(30, last=12, committed=EntryMark(12, 1)))
-    assert (check.screen(candidate, vote), raft.commit_floor) == (True, (1, 12))
+    assert check.screen(candidate, vote) is True
+    assert raft.commit_floor == (1, 12)
     check.closed(witness)
     assert raft.commit_floor == (0, 0), "a node that is gone blocks no election"
 
 
 def test_only_a_peer_that_knows_more_can_say_that_a_node_was_removed() -> None:
+    """This node has applied index 10 and does not know node 4, which may have been added at index 11."""
     check, _, _ = node()
     assert isinstance(check.admit(4, hello(40, applied=11)), PeerCaller)
     assert check.admit(4, hello(40, applied=9)).verdict is Verdict.REMOVED
-    check.refused_by(2, GreetingRefusal("node 1 is no member"))  # from an older version, which may have been away
+    # A refusal without a greeting comes from an older version, which also says this if it merely lags behind.
+    check.refused_by(2, GreetingRefusal("node 1 is no member"))
     assert check.standing == standing.GOOD
 
 
 def test_the_history_at_a_start() -> None:
-    restored, ran = log_at(10, FORMING), log_at(10, FORMING)
+    """`history_at_start(saved, log, state_hash)` derives a starting node's history from what is on its disk."""
+    restored = log_at(10, FORMING)
+    ran = log_at(10, FORMING)
     ran.append(None, [Entry(11, 1, EntryKind.NORMAL, b"")])
     bound = History(7, 100, origin=43, base=10)
+    # With an empty log the node is unbound, whatever it has saved.
     assert history_at_start(OURS.encode(), SimLog(FORMING), 0) == History()
+    # So is a restored node with no entry yet. Its origin is its state's hash with the lowest bit set.
     assert history_at_start(b"", restored, 42) == History(origin=43, base=10)
     assert history_at_start(bound.encode(), restored, 42) == History(origin=43, base=10)
+    # Once the log has an entry, the saved history counts. If none was saved, an older version has written the log.
     assert history_at_start(bound.encode(), ran, 0) == bound
-    assert history_at_start(b"", ran, 0) == history_at_start(b"", log_at(10, FORMED), 0) == LEGACY
+    assert history_at_start(b"", ran, 0) == LEGACY
+    assert history_at_start(b"", log_at(10, FORMED), 0) == LEGACY
 
 
 def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() -> None:
+    """The leader of term 1 finds a fork if a peer has an entry of that term with other content, or beyond its log."""
     cluster = recorded()
     own = mark_of(cluster[1].raft.log, cluster.propose("x"))
     evidence = Evidence(cluster[1].raft, lambda: ())
@@ -146,6 +219,7 @@ def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() ->
         assert not evidence.has_forked_from(hello(**{field: own}))
         assert evidence.has_forked_from(hello(**{field: own._replace(checksum=own.checksum + 2)}))
         assert evidence.has_forked_from(hello(**{field: own._replace(log_index=99)}))
+        # A peer in a later term may rightly have entries that this leader lacks.
         assert not evidence.has_forked_from(hello(term=2, **{field: own._replace(log_index=99)}))
 
 
@@ -154,6 +228,11 @@ def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() ->
     [((16, 4), True), ((16, 3), False), ((16, 2), True), ((10, 2), False), ((163, 5), True), ((164, 5), False)],
 )
 def test_a_fork_shows_in_a_compacted_stretch_of_any_other_term(committed: tuple[int, int], has_forked: bool) -> None:
+    """The log is compacted up to index 200, but the node remembers that term 2 ends at 10, term 3 at 163, and term 5
+    follows.
+
+    `committed` is the (index, term) of a peer's newest committed entry.
+    """
     log = SimLog(FORMED)
     log.install(SnapshotMeta(200, 5, FORMED), HardState(5, 0, 200), "state-1")
     raft = Raft(1, RaftConfig(), log, 200, random.Random(1), Store(10))
@@ -162,7 +241,7 @@ def test_a_fork_shows_in_a_compacted_stretch_of_any_other_term(committed: tuple[
 
 
 def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None:
-    """It has its state from the leader, so it would only repeat the leader's mistake."""
+    """The corruption check does not count a voter with a new disk, which would only repeat the leader's state."""
     cluster = recorded()
     view = RaftView(cluster[1].raft)
     assert list(view.voters_on_record()) == [1, 2, 3]
@@ -172,10 +251,15 @@ def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None
 
 
 def test_a_founder_that_was_set_back_to_before_the_forming_does_not_form_again() -> None:
+    """A peer has seen index 5 in this node's store, whose log is empty.
+
+    The node takes a new store, and may not lead.
+    """
     check, raft, host = node(History(), FORMING, index=0)
     host.renew_store = lambda witness: raft.store.renewed(11)
     check.admit(2, hello(yours=Promise(10, last=5)))
-    assert (raft.store.id, raft.is_barred) == (11, True)
+    assert raft.store.id == 11
+    assert raft.is_barred is True
 
 
 def test_a_saved_history_that_is_too_short_is_damage() -> None:
@@ -184,19 +268,22 @@ def test_a_saved_history_that_is_too_short_is_damage() -> None:
 
 
 def follow(check: AdmissionCheck, raft: Raft, leader: int = 2) -> None:
+    """Let the node receive a heartbeat from `leader`."""
     raft.step(leader, Heartbeat(raft.term, 0, 1), Store(10 * leader))
     check.update()
 
 
 def standing_at(check: AdmissionCheck, raft: Raft, tick: int) -> standing.Standing:
+    """Set the node's clock to `tick`, and return its standing."""
     raft.now = tick
     check.update()
     return check.standing
 
 
 def leading(levels: dict[int, int]):
-    """The leader of three nodes, whose peers have stated these feature levels."""
-    cluster, host = recorded(), Host()
+    """Return the check, the Raft and the host of the leader of three nodes, whose peers have stated these levels."""
+    cluster = recorded()
+    host = RecordingAdmissionHost()
     raft = cluster[1].raft
     check = AdmissionCheck(
         raft,
@@ -219,51 +306,71 @@ def test_a_greeting_names_a_leader_only_of_a_formed_cluster_that_serves() -> Non
     assert check.greeting(3).leader == 0
     follow(check, raft)
     assert check.greeting(3).leader == 2
+    # The node learns that its history is superseded. It still follows node 2, but no longer says so.
     check.admit(3, hello(30, replace(OURS, is_superseded=True)))
-    assert (raft.leader, check.greeting(3).leader) == (2, 0)
+    assert raft.leader == 2
+    assert check.greeting(3).leader == 0
+    # Nor does a node name its leader during the bootstrap.
     forming, raft, _ = node(conf=FORMING, index=0)
     follow(forming, raft)
-    assert (raft.leader, forming.greeting(3).leader) == (2, 0)
+    assert raft.leader == 2
+    assert forming.greeting(3).leader == 0
 
 
 def test_a_greeting_says_what_the_node_holds() -> None:
     greeting = node()[0].greeting(2)
-    assert (greeting.term, greeting.last, greeting.applied, greeting.yours.store) == (1, 10, 10, 20)
-    assert (greeting.blank, greeting.has_data, greeting.is_formed, greeting.invited) == (False, True, True, 0)
+    assert greeting.term == 1
+    assert greeting.last == 10
+    assert greeting.applied == 10
+    assert greeting.yours.store == 20
+    assert not greeting.blank
+    assert greeting.has_data
+    assert greeting.is_formed
+    assert greeting.invited == 0
+    # A node that is about to join has an empty log, and knows no members.
     greeting = node(History(), ConfState(()), index=0)[0].greeting(2)
-    assert (greeting.blank, greeting.has_data, greeting.is_formed) == (True, False, False)
+    assert greeting.blank
+    assert not greeting.has_data
+    assert not greeting.is_formed
 
 
 def test_an_open_stream_ends_when_its_store_turns_out_to_have_forked() -> None:
     check, _, host = node()
-    forked, other = check.admit(2, hello()), check.admit(3, hello(30))
+    forked = check.admit(2, hello())
+    other = check.admit(3, hello(30))
     check.refused_by(2, GreetingRefusal("", Verdict.FORKED, hello()))
-    assert (list(check.callers), host.calls.count("close")) == ([other], 1)
+    assert list(check.callers) == [other]
+    assert host.calls.count("close") == 1
     assert not check.screen(forked, Heartbeat(1, 0, 1))
     assert check.admit(2, hello()).verdict is Verdict.FORKED
 
 
 def test_an_open_stream_ends_when_this_node_is_bound_to_another_history() -> None:
+    """An unbound node admits peers of two histories. A leader's heartbeat binds it to one, and the other is dropped."""
     check, _, _ = node(History(), FORMING, index=0)
     ours, other = (check.admit(peer, hello(10 * peer, each, yours=Promise())) for peer, each in ((2, OURS), (3, OTHER)))
     assert list(check.callers) == [ours, other]
     assert check.screen(ours, Heartbeat(1, 0, 1))
-    assert (check.history.id, list(check.callers)) == (OURS.id, [ours])
+    assert check.history.id == OURS.id
+    assert list(check.callers) == [ours]
 
 
 def test_all_streams_end_when_the_history_is_superseded() -> None:
     check, raft, _ = node()
     check.admit(2, hello())
     assert "out of service" in check.admit(3, hello(30, replace(OURS, is_superseded=True))).reason
-    assert (check.callers, raft.is_barred, check.standing) == ({}, True, standing.BESIDE_RUNNING_CLUSTER)
+    assert check.callers == {}
+    assert raft.is_barred is True
+    assert check.standing == standing.BESIDE_RUNNING_CLUSTER
 
 
 def test_a_removed_peer_keeps_its_stream_for_two_election_timeouts() -> None:
-    """It may have to hand over its leadership."""
+    """A removed peer may have to hand over its leadership, so its stream is not closed at once."""
     check, raft, _ = node()
     caller = check.admit(4, hello(40, applied=11))
     standing_at(check, raft, 1000)
-    caller.greeting = hello(40, applied=10)  # as if this node had caught up with it
+    # Once the peer is no longer ahead of this node, its absence from the membership means that it was removed.
+    caller.greeting = hello(40, applied=10)
     for tick in (5000, 5000 + 2 * raft.config.election_ticks - 1):
         standing_at(check, raft, tick)
         assert caller in check.callers
@@ -272,6 +379,10 @@ def test_a_removed_peer_keeps_its_stream_for_two_election_timeouts() -> None:
 
 
 def test_a_peer_that_is_no_longer_known_to_be_removed_gets_its_time_anew() -> None:
+    """Node 4 counts as removed while it has applied no more than this node's 10 entries.
+
+    That holds at tick 1000, but not at 1001. So its two election timeouts start again at tick 5000.
+    """
     check, raft, _ = node()
     caller = check.admit(4, hello(40, applied=11))
     for tick, applied in ((1000, 10), (1001, 11), (5000, 10)):
@@ -286,12 +397,19 @@ def test_a_peer_that_is_no_longer_known_to_be_removed_gets_its_time_anew() -> No
     ids=["same cluster id", "it has this node on record", "this node has it on record", "nothing in common"],
 )
 def test_a_rival_with_a_leader_stops_this_node_only_if_they_are_related(sender, cluster_id, yours, is_related) -> None:
+    """A leaderless node stops serving beside a rival that has a leader, unless the two clusters
+    have nothing in common.
+    """
     check, _, _ = node()
     check.admit(sender, hello(41, OTHER, cluster_id=cluster_id, leader=4, yours=Promise(yours)))
     assert check.standing == (standing.BESIDE_RUNNING_CLUSTER if is_related else standing.GOOD)
 
 
 def test_a_node_without_a_leader_minds_a_rival_without_one_after_a_while_and_as_long_as_it_dials() -> None:
+    """The node reports a rival's data once it has had no leader for `LEADERLESS_ELECTIONS` election timeouts.
+
+    It forgets the rival after `RIVAL_REDIALS` silent redial intervals, which last 30 ticks here.
+    """
     check, raft, _ = node()
     timeout_ticks = LEADERLESS_ELECTIONS * raft.config.election_ticks
     raft.now = 1000
@@ -299,13 +417,15 @@ def test_a_node_without_a_leader_minds_a_rival_without_one_after_a_while_and_as_
     raft.leader_unreachable(2)
     raft.now = heard_at = 1000 + timeout_ticks - 1
     check.admit(3, hello(31, OTHER, yours=Promise()))
-    assert (check.standing, check.reason_votes_ignored(3)) == (standing.GOOD, standing.OTHER_HISTORY)
+    assert check.standing == standing.GOOD
+    assert check.reason_votes_ignored(3) == standing.OTHER_HISTORY
     assert standing_at(check, raft, heard_at + 1) == standing.BESIDE_OTHER_DATA
     assert standing_at(check, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.BESIDE_OTHER_DATA
     assert standing_at(check, raft, heard_at + RIVAL_REDIALS * 30) == standing.GOOD
 
 
 def test_a_node_without_a_leader_minds_a_fork_as_long_as_the_peer_dials() -> None:
+    """A peer with a forked log is reported and forgotten after the same times as a rival in the test above."""
     check, raft, _ = node()
     raft.now = heard_at = LEADERLESS_ELECTIONS * raft.config.election_ticks - 1
     check.refused_by(2, GreetingRefusal("", Verdict.FORKED, hello()))
@@ -315,10 +435,12 @@ def test_a_node_without_a_leader_minds_a_fork_as_long_as_the_peer_dials() -> Non
 
 
 def test_a_node_that_lacks_committed_entries_says_after_a_while_why_it_elects_nobody() -> None:
+    """A long leaderless node learns of a commit at index 11, which it lacks. It says so one election timeout later."""
     check, raft, _ = node()
     check.admit(2, hello(committed=EntryMark(10, 1)))
     assert standing_at(check, raft, 10_000) == standing.GOOD
     check.admit(3, hello(30, last=11, committed=EntryMark(11, 1)))
+    # The node first notices the lack in this update.
     assert standing_at(check, raft, 10_001) == standing.GOOD
     assert standing_at(check, raft, 10_000 + raft.config.election_ticks) == standing.GOOD
     assert standing_at(check, raft, 10_001 + raft.config.election_ticks) == standing.WITHHOLDS_VOTE
@@ -327,6 +449,7 @@ def test_a_node_that_lacks_committed_entries_says_after_a_while_why_it_elects_no
 
 
 def test_a_node_withholds_its_vote_before_it_says_so() -> None:
+    """The candidate's log ends at index 10 like this node's, but node 3 has committed index 11."""
     check, raft, _ = node()
     raft.now = 10_000
     check.admit(3, hello(30, last=11, committed=EntryMark(11, 1)))
@@ -336,6 +459,10 @@ def test_a_node_withholds_its_vote_before_it_says_so() -> None:
 
 
 def test_each_partition_that_heals_gives_the_leader_a_new_election_timeout() -> None:
+    """After each of two partitions, the node hears of a commit that it lacks just before it hears from the leader.
+
+    It must not advise a recovery in that interval, the second time either.
+    """
     check, raft, _ = node()
     for healed_at in (10_000, 20_000):
         raft.now = healed_at
@@ -348,6 +475,9 @@ def test_each_partition_that_heals_gives_the_leader_a_new_election_timeout() -> 
 
 
 def test_an_emptied_node_that_was_cut_off_waits_for_a_leader_before_it_advises_a_recovery() -> None:
+    """The node learns that store 11 is on record in its place. It reports the lack of a leader one election timeout
+    later.
+    """
     check, raft, _ = node(History(), FORMING, index=0)
     raft.now = 10_000
     check.admit(2, hello(yours=Promise(11)))
@@ -368,12 +498,19 @@ def test_a_node_is_removed_while_a_peer_says_so_and_no_leader_says_otherwise() -
 
 
 def test_what_a_node_knows_of_its_peers() -> None:
+    """Greetings tell the node which members have started, their feature levels, and whose votes do not count."""
     check, _, _ = node()
     assert [check.has_started(member) for member in (1, 2, 3)] == [True, False, False]
     check.admit(2, hello(level=2))
-    assert (check.feature_level, check.reason_votes_ignored(2), check.reason_votes_ignored(3)) == (0, "", "")
+    # The cluster's feature level is the lowest of all members, and 0 while that of node 3 is unknown.
+    assert check.feature_level == 0
+    assert check.reason_votes_ignored(2) == ""
+    assert check.reason_votes_ignored(3) == ""
+    # Node 3 has store 31, whereas 30 is on record.
     check.admit(3, hello(31))
-    assert (check.feature_level, check.reason_votes_ignored(3)) == (2, standing.NOT_ON_RECORD)
+    assert check.feature_level == 2
+    assert check.reason_votes_ignored(3) == standing.NOT_ON_RECORD
+    # A rival is refused, but counts as started.
     check.admit(4, hello(40, OTHER, yours=Promise()))
     assert [check.has_started(member) for member in (2, 4, 5)] == [True, True, False]
 
@@ -392,14 +529,21 @@ def test_what_a_node_knows_of_its_peers() -> None:
 def test_the_revision_jumps_after_a_cloned_election_if_all_members_understand_it(
     levels, has_had_rollback, waited, context
 ):
+    """The leader of a cluster that starts from copied data directories decides whether to raise the revision.
+
+    `levels` are the feature levels of the peers that have greeted, and `waited` is the ticks since the election, of at
+    most 50. The result is the command for the jump, None to keep waiting, or b"" to go on with a warning and no jump.
+    """
     _, raft, host = leading(levels)
     host.machine.has_had_rollback = has_had_rollback
-    raft.leader_since, raft.now = 700, 700 + waited
+    raft.leader_since = 700
+    raft.now = 700 + waited
     assert raft.cloned_election_context() == context
     assert ("report_revision_not_raised" in host.calls) == (context == b"")
 
 
 def unbound_hello(store: int = 21, origin: int = 0) -> Greeting:
+    """Return the greeting of a peer that has no history yet and no entries."""
     return hello(store, History(origin=origin), last=0, applied=0, has_data=False, is_formed=False, yours=Promise())
 
 
@@ -416,26 +560,41 @@ def unbound_hello(store: int = 21, origin: int = 0) -> Greeting:
     ids=["both new", "both restored", "it is restored", "it lacks the backup", "it is unbound", "it is formed"],
 )
 def test_a_candidate_is_heard_only_if_it_can_win_with_this_vote(own, greeting, is_heard) -> None:
+    """A forming node with the history `own` gets a vote request from a peer with this greeting.
+
+    It ignores an unbound candidate if it is bound itself, or has a backup that the candidate lacks. While it is
+    unbound, it also ignores a candidate of a formed cluster, where its vote would not count.
+    """
     check, raft, _ = node(own, FORMING, index=0)
+    # After 30 ticks, the node no longer waits for the greetings of the other voters.
     standing_at(check, raft, 30)
     caller = check.admit(2, greeting)
-    assert check.screen(caller, Vote(2, 10, 1, transfer=False)) == check.screen(caller, PreVote(2, 10, 1)) == is_heard
+    assert check.screen(caller, Vote(2, 10, 1, transfer=False)) == is_heard
+    assert check.screen(caller, PreVote(2, 10, 1)) == is_heard
 
 
 def test_only_a_leader_of_this_term_or_a_later_one_binds_a_node() -> None:
     check, raft, host = node(History(), FORMING)
     caller = check.admit(2, hello(yours=Promise()))
-    assert (check.screen(caller, Heartbeat(raft.term - 1, 0, 1)), check.history.id) == (True, 0)
+    assert check.screen(caller, Heartbeat(raft.term - 1, 0, 1))
+    assert check.history.id == 0
     host.calls.clear()
-    assert (check.screen(caller, Heartbeat(raft.term, 0, 1)), check.history.id) == (True, OURS.id)
+    assert check.screen(caller, Heartbeat(raft.term, 0, 1))
+    assert check.history.id == OURS.id
     assert host.calls == ["save_history", "greet_again"]
 
 
 def test_the_term_starts_of_a_snapshot_are_kept_once_it_is_accepted_and_as_far_as_it_reaches() -> None:
+    """A snapshot's sender says that terms begin at the indexes 3, 20 and 21.
+
+    The snapshot ends at 20, so two are kept.
+    """
     check, raft, host = node()
-    saved, starts = [], (TermStart(3, 1, 1, 0), TermStart(20, 2, 1, 1), TermStart(21, 3, 1, 2))
+    saved = []
+    starts = (TermStart(3, 1, 1, 0), TermStart(20, 2, 1, 1), TermStart(21, 3, 1, 2))
     host.save_term_starts = saved.append
-    check.on_event(RaftEvent("snapshot_accepted", 1, 2, 2, ""))  # from an older version, which names none
+    # An older version sends no term starts with its snapshot, so nothing is saved.
+    check.on_event(RaftEvent("snapshot_accepted", 1, 2, 2, ""))
     assert check.check_call(2, hello(term=3, term_starts=starts), is_snapshot=True) is None
     check.on_event(RaftEvent("leader_changed", 1, 2, 0, ""))
     assert saved == []
@@ -443,18 +602,24 @@ def test_the_term_starts_of_a_snapshot_are_kept_once_it_is_accepted_and_as_far_a
     for event in raft.ready().events:
         check.on_event(event)
     assert saved == [list(starts[:2])]
+    # The node passes all of them on with a snapshot of its own, and only the last in an ordinary greeting.
     assert check.greeting(2, with_snapshot=True).term_starts == starts[:2]
     assert check.greeting(2).term_starts == starts[1:2]
 
 
 def test_a_conflict_with_a_follower_ends_its_stream_and_one_with_the_leader_this_node() -> None:
+    """Raft reports conflicting commits. If the peer is the leader, this node sets its data aside, and does so once."""
     check, _, host = node()
-    leader, _ = check.admit(2, hello()), check.admit(3, hello(30))
+    leader = check.admit(2, hello())
+    check.admit(3, hello(30))
     check.on_event(RaftEvent("commit_conflict", 1, leader=2, peer=3, detail=""))
-    assert (list(check.callers), check.standing) == ([leader], standing.GOOD)
+    assert list(check.callers) == [leader]
+    assert check.standing == standing.GOOD
     for _ in range(2):
         check.on_event(RaftEvent("commit_conflict", 1, leader=2, peer=2, detail=""))
-    assert (check.callers, check.standing, host.calls.count("start_over")) == ({}, standing.AHEAD_OF_CLUSTER, 1)
+    assert check.callers == {}
+    assert check.standing == standing.AHEAD_OF_CLUSTER
+    assert host.calls.count("start_over") == 1
 
 
 @pytest.mark.parametrize(
@@ -476,19 +641,27 @@ def test_an_unbound_node_can_share_a_log_only_if_it_is_empty_or_has_the_same_bac
 
 @pytest.mark.parametrize("has_met_the_cluster", [False, True])
 def test_a_bound_node_stores_that_the_cluster_was_formed_without_it_only_if_it_was(has_met_the_cluster: bool) -> None:
+    """A peer of a formed cluster with store 11 on record for this node makes it a latecomer, which may not lead."""
     check, raft, _ = node(OURS, FORMING, index=0)
     check.admit(2, hello(yours=Promise(11)) if has_met_the_cluster else unbound_hello())
     assert check.history.is_latecomer == raft.is_barred == has_met_the_cluster
 
 
 def test_a_member_is_reported_as_readmitted_only_when_the_change_was_proposed() -> None:
-    cluster, readmitted = recorded(), []
+    """`readmit` demotes a voter to a learner until it has caught up.
+
+    Raft refuses a second change while one is pending.
+    """
+    cluster = recorded()
+    readmitted = []
     view = RaftView(cluster[1].raft)
     view.on_readmitted = readmitted.append
     view.readmit(2)
-    view.readmit(3)  # only one change may be pending
+    view.readmit(3)
     cluster.settle()
-    assert (readmitted, list(view.joining_learners()), list(view.voters())) == ([2], [2], [1, 3])
+    assert readmitted == [2]
+    assert list(view.joining_learners()) == [2]
+    assert list(view.voters()) == [1, 3]
     assert all(RaftView(each.raft).can_rebuild() for each in cluster), "a learner is repaired too"
     assert [RaftView(each.raft).is_leader for each in cluster] == [True, False, False]
 
@@ -509,20 +682,29 @@ def test_what_a_greeting_leaves_out_is_empty_as_from_an_older_version() -> None:
 
 
 def test_an_invitation_goes_to_a_rivals_store_until_the_member_is_back() -> None:
+    """`member replace` invites a member that runs in another history to give up its data.
+
+    The greeting names its store.
+    """
     check, _, _ = node()
+    # Node 2 is not known as a rival yet, so there is no store to invite.
     check.invite(2)
     assert check.greeting(2).invited == 0
     check.admit(2, hello(21, OTHER, yours=Promise()))
     check.invite(2)
-    assert (check.greeting(2).invited, check.greeting(3).invited) == (21, 0)
+    assert check.greeting(2).invited == 21
+    assert check.greeting(3).invited == 0
+    # Node 2 returns in this node's history, with a new store.
     check.admit(2, hello(22))
-    assert (check.greeting(2).invited, check.reason_votes_ignored(2)) == (0, standing.NOT_ON_RECORD)
+    assert check.greeting(2).invited == 0
+    assert check.reason_votes_ignored(2) == standing.NOT_ON_RECORD
 
 
 @pytest.mark.parametrize(
     ("own", "yours", "is_bound"), [(History(), 10, True), (History(), 0, False), (History(origin=43), 10, False)]
 )
 def test_a_record_of_its_store_binds_a_node_unless_it_has_another_backup(own, yours, is_bound) -> None:
+    """An unbound node adopts the history of a peer that has its store 10 on record, unless their backups differ."""
     check, _, _ = node(own, FORMING, index=0)
     check.admit(2, hello(yours=Promise(yours)))
     assert check.history.id == (OURS.id if is_bound else 0)
@@ -530,6 +712,7 @@ def test_a_record_of_its_store_binds_a_node_unless_it_has_another_backup(own, yo
 
 @pytest.mark.parametrize(("yours", "expected"), [(0, standing.GOOD), (10, standing.GOOD), (11, standing.UNRECORDED)])
 def test_a_node_without_records_is_off_the_record_only_if_a_peer_says_so(yours, expected) -> None:
+    """`yours` is the store that the peer has on record for this node: none, the right one, or another one."""
     check, _, _ = node(OURS, ConfState((1, 2, 3)))
     assert check.standing == standing.GOOD
     check.admit(2, hello(yours=Promise(yours)))
@@ -558,13 +741,18 @@ EMPTY = {"has_data": False, "is_formed": False}
     ],
 )  # fmt: skip
 def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(own, rival, other, said, gives_way):
+    """This node has the history `own` but no data, and meets the node `rival` with the history `other`.
+
+    `said` overrides fields of the rival's greeting, which by default has data. Between two empty attempts, a founder's
+    beats that of another node, and then the higher history ID wins. `OTHER` has a higher ID than `OURS`.
+    """
     check, _, host = node(own, FORMING, index=0)
     check.admit(rival, hello(10 * rival, other, yours=Promise(), **said))
     assert ("start_over" in host.calls) == gives_way
 
 
 def test_of_two_histories_that_nothing_tells_apart_neither_gives_way() -> None:
-    """Older versions began both, and each has the other's node on record."""
+    """Older versions began both histories, so they have no times, and each has the other's node on record."""
     check, _, _ = node(LEGACY)
     check.admit(2, hello(21, LEGACY, cluster_id=6, leader=2, yours=Promise(99)))
     assert not check.history.is_superseded
@@ -576,6 +764,9 @@ def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
 
 @pytest.mark.parametrize(("is_latecomer", "origin"), [(True, 0), (False, 43)])
 def test_a_founder_gives_way_to_an_empty_attempt_only_among_equals(is_latecomer: bool, origin: int) -> None:
+    """An empty founder with a higher history ID does not win if this node is a latecomer, or if
+    their backups differ.
+    """
     check, _, host = node(replace(OURS, is_latecomer=is_latecomer), FORMING, index=0)
     check.admit(2, hello(20, replace(OTHER, origin=origin), yours=Promise(), **EMPTY))
     assert "start_over" not in host.calls
@@ -592,6 +783,9 @@ def test_peers_are_greeted_once_more_when_the_cluster_is_formed() -> None:
 
 
 def test_the_comparison_of_replicas_sees_rafts_term_and_members() -> None:
+    """`RaftView` is the corruption check's access to Raft."""
     raft = recorded()[1].raft
     view = RaftView(raft)
-    assert (view.term, sorted(view.members()), view.has_store_records()) == (raft.term, [1, 2, 3], True)
+    assert view.term == raft.term
+    assert sorted(view.members()) == [1, 2, 3]
+    assert view.has_store_records() is True

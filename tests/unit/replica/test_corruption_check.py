@@ -1,4 +1,17 @@
-"""Which replicas are found to differ, and above all which are not."""
+"""The corruption check finds a replica whose state differs, and above all never accuses a healthy one.
+
+In each *round*, the leader asks the members for their rolling hash at one log index, and for the report of their last
+*scrub*, in which a node checks its stored data and computes a digest of it. A member is `wrong`, and will be repaired,
+if a majority of all voters has passed its scrub and agrees on another hash or digest. It is only a *suspect* if it is
+outvoted by voters that have not shown this. `lacks_majority` means that the replicas differ and nothing can show which
+is right. A voter counts only while it is *on record*, that is, while it uses its registered data directory.
+
+The first tests judge hand-made replies. The later ones run the real `CorruptionCheck` and state machine on three fake
+nodes without Raft, of which node 1 leads.
+
+The messages are `StateHashReply(term, round, index, hash, scrub)` and `StateHashVerdict(term, index, hash)`, whose hash
+is the majority's. `RecentHashes(index, hash)` is a node's memory of its hashes, which begins with that pair.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +42,17 @@ VOTERS = (1, 2, 3)
 REQUEST = StateHashRequest(term=4, round=70, index=9)
 
 
-SOUND, OTHER = ScrubReport(7, b"sound"), ScrubReport(7, b"other")
-DAMAGED, UNCHECKED, OLD = ScrubReport(7, is_unsound=True), ScrubReport(is_due=True, is_running=True), None
+# The possible scrub reports. The first two are of scrubs at index 7 that passed, with different digests.
+SOUND = ScrubReport(7, b"sound")
+OTHER = ScrubReport(7, b"other")
+DAMAGED = ScrubReport(7, is_unsound=True)
+UNCHECKED = ScrubReport(is_due=True, is_running=True)
+# A member of an older version does not scrub, and sends no report.
+OLD = None
 
 
 def judged(hashes, voters=VOTERS, voters_on_record=None, reports=None):
+    """Return the finding of a round in which the nodes reply with `hashes`, and with `reports` or else `SOUND`."""
     comparison = Round(REQUEST, voters)
     for node, rolling_hash in hashes.items():
         comparison.add(node, StateHashReply(4, 70, 9, rolling_hash, SOUND if reports is None else reports[node - 1]))
@@ -43,30 +62,39 @@ def judged(hashes, voters=VOTERS, voters_on_record=None, reports=None):
 @pytest.mark.parametrize("odd", VOTERS)
 def test_the_one_that_differs_is_found_whoever_leads(odd):
     finding = judged({node: 5 if node == odd else 8 for node in VOTERS})
-    assert (finding.right_hash, finding.wrong, finding.lacks_majority) == (8, {odd}, False)
+    assert finding.right_hash == 8
+    assert finding.wrong == {odd}
+    assert finding.lacks_majority is False
 
 
 def test_without_a_majority_of_all_voters_nobody_is_accused():
+    """Two that disagree, three that all differ, and two equal ones of five voters decide nothing."""
     assert judged({1: 5, 2: 8}).wrong == set()
     assert judged({1: 5, 2: 6, 3: 7}).wrong == set()
     five = judged({1: 8, 2: 8, 3: 5}, voters=(1, 2, 3, 4, 5))
-    assert (five.right_hash, five.wrong, five.lacks_majority) == (None, set(), True)
+    assert five.right_hash is None
+    assert five.wrong == set()
+    assert five.lacks_majority is True
 
 
 @pytest.mark.parametrize(
     ("hashes", "reports", "wrong", "lacks_majority"),
     [
+        # The hashes agree. A digest counts against node 3 only if it has the same index and format as the majority's.
         ((8, 8, 8), (SOUND, SOUND, OTHER), {3}, False),
         ((8, 8, 8), (SOUND, SOUND, DAMAGED), {3}, False),
         ((8, 8, 8), (SOUND, SOUND, ScrubReport(6, b"earlier")), set(), False),
         ((8, 8, 8), (SOUND, SOUND, ScrubReport(7, b"other", format=2)), set(), False),
+        # No two digests agree. Only a scrub that is still running may yet decide.
         ((8, 8, 8), (SOUND, OTHER, ScrubReport(7, b"third")), set(), True),
         ((8, 8, 8), (SOUND, OTHER, UNCHECKED), set(), False),
         ((8, 8, 8), (SOUND, OTHER, OLD), set(), True),
         ((8, 8, 8), (OLD, SOUND, DAMAGED), set(), False),
+        # Node 3 has another hash, but the two others are damaged, are unchecked, or differ in their digests.
         ((8, 8, 5), (DAMAGED, DAMAGED, SOUND), set(), True),
         ((8, 8, 5), (UNCHECKED, UNCHECKED, SOUND), set(), False),
         ((8, 8, 5), (SOUND, OTHER, SOUND), set(), True),
+        # A majority that depends on an older version is enough only against another member of an older version.
         ((8, 8, 5), (SOUND, SOUND, OLD), {3}, False),
         ((8, 8, 5), (SOUND, OLD, UNCHECKED), set(), False),
         ((8, 8, 5), (OLD, OLD, SOUND), set(), False),
@@ -74,13 +102,17 @@ def test_without_a_majority_of_all_voters_nobody_is_accused():
     ],
 )
 def test_only_voters_that_have_passed_their_own_check_and_agree_make_a_majority(hashes, reports, wrong, lacks_majority):
+    """Nodes 1, 2 and 3 reply with `hashes` and `reports`. The last two columns are the expected finding."""
     finding = judged(dict(zip(VOTERS, hashes, strict=True)), reports=reports)
-    assert (finding.wrong, finding.lacks_majority) == (wrong, lacks_majority)
+    assert finding.wrong == wrong
+    assert finding.lacks_majority == lacks_majority
+    # If node 3 is outvoted by undamaged voters but not found wrong, it is a suspect.
     is_outvoted = hashes[2] == 5 and DAMAGED not in reports
     assert finding.suspects == ({3} - wrong if is_outvoted else set())
 
 
 def test_a_voter_whose_store_does_not_count_has_no_say():
+    """Nodes 1 and 2 agree, but they are no majority, because node 2 is not on record."""
     assert judged({1: 5, 2: 5, 3: 8}, voters_on_record=(1, 3)).right_hash is None
 
 
@@ -98,7 +130,8 @@ def test_an_answer_to_another_question_is_passed_over(answer):
 
 def test_a_round_is_complete_when_those_that_are_up_have_answered():
     comparison = Round(REQUEST, (1, 2))
-    comparison.add(3, StateHashReply(4, 70, 9, 5))  # it was not expected
+    # Node 3 is not among the expected members, so its reply does not count.
+    comparison.add(3, StateHashReply(4, 70, 9, 5))
     comparison.add(1, StateHashReply(4, 70, 9, 5))
     assert not comparison.is_complete
     comparison.add(2, StateHashReply(4, 70, 9, 5))
@@ -110,7 +143,8 @@ def test_a_state_that_was_replaced_since_it_answered_is_not_accused():
     old = RecentHashes(0, 0)
     old.add((9, 5))
     assert is_wrong(old, verdict)
-    assert not is_wrong(RecentHashes(12, 77), verdict)  # from a snapshot
+    # A snapshot has replaced the state. The node no longer knows its hash at index 9, or now has the right one.
+    assert not is_wrong(RecentHashes(12, 77), verdict)
     assert not is_wrong(RecentHashes(9, 8), verdict)
 
 
@@ -122,10 +156,13 @@ def test_a_node_that_hashes_otherwise_is_not_accused():
 
 def test_memory_is_bounded_and_knows_nothing_of_indexes_it_has_not_seen():
     memory = RecentHashes(3, 30)
-    assert (memory.at(2), memory.at(3), memory.at(4)) == (None, 30, None)
+    assert memory.at(2) is None
+    assert memory.at(3) == 30
+    assert memory.at(4) is None
     for index in range(4, 5 + RECENT_HASHES_MAX):
         memory.add((index, 10 * index))
-    assert (memory.at(4), memory.at(5)) == (None, 50)
+    assert memory.at(4) is None
+    assert memory.at(5) == 50
 
 
 @pytest.mark.parametrize(
@@ -143,13 +180,19 @@ def test_nothing_is_lost_on_the_wire(message):
     assert codec.from_batch(raft_pb2.PeerBatch.FromString(raw)) == [message]
 
 
-class Node:
-    """One node of a cluster whose messages arrive at once."""
+class FakeCheckHost:
+    """A real `CorruptionCheck` and state machine, with a fake host whose messages arrive at once.
+
+    `log` records what the check has asked for: "take in" to readmit a member, "disagree" to report that no majority
+    exists, "wait" to stop serving and keep the data, and "differ" to begin the repair of this node.
+    """
 
     def __init__(self, node_id, cluster):
-        self.node_id, self.cluster = node_id, cluster
+        self.node_id = node_id
+        self.cluster = cluster
         self.machine = StateMachine(MemoryStore())
-        self.term, self.is_leader = 1, node_id == 1
+        self.term = 1
+        self.is_leader = node_id == 1
         self.log = []
         self.check = CorruptionCheck(self, lambda: cluster["now"], 100 * node_id)
 
@@ -211,65 +254,74 @@ def put(key):
 
 
 @pytest.fixture
-def cluster():
+def fake_nodes():
+    """Return a dictionary with the three nodes by ID, and with the state that they share, which a test may change.
+
+    That state is the time, the membership, the members that are up, and the proposed alarms (`entries`).
+    """
     nodes = {"now": 0.0, "voters_on_record": VOTERS, "up": VOTERS, "entries": []}
     nodes.update(members=VOTERS, voters=VOTERS, joining=())
-    nodes.update({each: Node(each, nodes) for each in VOTERS})
+    nodes.update({each: FakeCheckHost(each, nodes) for each in VOTERS})
     return nodes
 
 
-def compare(cluster):
-    """Let the leader make rounds until it proposes something, and all nodes apply what it proposed."""
+def compare(fake_nodes):
+    """Run rounds for up to 10 minutes, until the leader proposes an alarm. Apply and return what it has proposed."""
     for _ in range(20):
-        cluster["now"] += 30
+        fake_nodes["now"] += 30
         for node in VOTERS:
-            if not cluster["entries"]:
-                cluster[node].check.work()
-    entries, cluster["entries"] = cluster["entries"], []
+            if not fake_nodes["entries"]:
+                fake_nodes[node].check.work()
+    entries, fake_nodes["entries"] = fake_nodes["entries"], []
     for payload in entries:
         for node in VOTERS:
-            cluster[node].apply(CommandKind.ALARM, payload)
+            fake_nodes[node].apply(CommandKind.ALARM, payload)
     return entries
 
 
 @pytest.mark.parametrize("odd", VOTERS)
-def test_one_that_differs_is_told_and_marked_and_the_others_go_on(cluster, odd):
+def test_one_that_differs_is_told_and_marked_and_the_others_go_on(fake_nodes, odd):
+    """The node `odd` stops serving, gives up any leadership, and gets a CORRUPT alarm that affects only itself."""
     for node in VOTERS:
-        cluster[node].apply(CommandKind.PUT, put(b"odd" if node == odd else b"same"))
-    assert compare(cluster)
-    assert [cluster[node].machine.is_diverged for node in VOTERS] == [node == odd for node in VOTERS]
-    assert not cluster[odd].is_leader
-    assert [what for what, _ in cluster[odd].log] == ["wait"], "the alarm must outlast a change of leader"
-    assert not compare(cluster)
-    assert [what for what, _ in cluster[odd].log] == ["wait", "differ"]
+        fake_nodes[node].apply(CommandKind.PUT, put(b"odd" if node == odd else b"same"))
+    assert compare(fake_nodes)
+    assert [fake_nodes[node].machine.is_diverged for node in VOTERS] == [node == odd for node in VOTERS]
+    assert not fake_nodes[odd].is_leader
+    # The repair begins only in a later round, once the alarm is applied and so outlasts a change of leader.
+    assert [what for what, _ in fake_nodes[odd].log] == ["wait"]
+    assert not compare(fake_nodes)
+    assert [what for what, _ in fake_nodes[odd].log] == ["wait", "differ"]
     for node in VOTERS:
-        machine = cluster[node].machine
+        machine = fake_nodes[node].machine
         assert machine.alarms == {(odd, CORRUPT)}
         assert not machine.corrupt
 
 
-def test_equal_replicas_and_a_slow_one_are_left_alone(cluster):
+def test_equal_replicas_and_a_slow_one_are_left_alone(fake_nodes):
     for node in (1, 2):
-        cluster[node].apply(CommandKind.PUT, put(b"same"))
-    assert not compare(cluster)
-    cluster[3].apply(CommandKind.PUT, put(b"same"))  # answers now, after its round has ended
-    assert not compare(cluster)
-    assert [cluster[node].log for node in VOTERS] == [[], [], []]
+        fake_nodes[node].apply(CommandKind.PUT, put(b"same"))
+    assert not compare(fake_nodes)
+    # Node 3 reaches the requested index only now, and so answers after its round has ended.
+    fake_nodes[3].apply(CommandKind.PUT, put(b"same"))
+    assert not compare(fake_nodes)
+    assert [fake_nodes[node].log for node in VOTERS] == [[], [], []]
 
 
-def test_two_that_disagree_while_the_third_is_down_change_nothing(cluster):
-    cluster["up"] = (1, 2)
+def test_two_that_disagree_while_the_third_is_down_change_nothing(fake_nodes):
+    fake_nodes["up"] = (1, 2)
     for node in VOTERS:
-        cluster[node].apply(CommandKind.PUT, put(b"%d" % node))
-    assert not compare(cluster)
-    assert ("disagree", 1) in cluster[1].log
-    assert not any(cluster[node].machine.is_diverged for node in VOTERS)
+        fake_nodes[node].apply(CommandKind.PUT, put(b"%d" % node))
+    assert not compare(fake_nodes)
+    assert ("disagree", 1) in fake_nodes[1].log
+    assert not any(fake_nodes[node].machine.is_diverged for node in VOTERS)
 
 
-def test_a_verdict_about_a_state_that_was_replaced_since_is_ignored(cluster):
-    node = cluster[2]
+def test_a_verdict_about_a_state_that_was_replaced_since_is_ignored(fake_nodes):
+    """A node obeys a verdict only if it has replied in that round, and still has the state about which it replied."""
+    node = fake_nodes[2]
     node.check.receive(1, StateHashRequest(1, 55, 0))
     verdict = StateHashVerdict(1, 0, node.machine.rolling_hash, round=55)
+    # The node has not replied in round 54.
     node.check.receive(1, StateHashVerdict(1, 0, node.machine.rolling_hash, round=54))
     replaced, node.machine = node.machine, StateMachine(MemoryStore())
     node.check.receive(1, verdict)
@@ -279,74 +331,85 @@ def test_a_verdict_about_a_state_that_was_replaced_since_is_ignored(cluster):
     assert node.log == [("differ", 0)]
 
 
-def test_the_verdict_of_an_older_leader_stops_a_node_but_does_not_cost_it_its_data(cluster):
-    node = cluster[2]
+def test_the_verdict_of_an_older_leader_stops_a_node_but_does_not_cost_it_its_data(fake_nodes):
+    """A verdict without a round number comes from a version that does not scrub, whose majority may be corrupt."""
+    node = fake_nodes[2]
     node.check.receive(1, StateHashVerdict(1, 0, hash=12345))
-    assert (node.log, node.machine.is_diverged, node.check.scrub.report().is_unsound) == ([("wait", 0)], True, False)
+    assert node.log == [("wait", 0)]
+    assert node.machine.is_diverged is True
+    assert node.check.scrub.report().is_unsound is False
 
 
-def mark_third(cluster):
+def mark_third(fake_nodes):
     """Give node 3 the alarm of a replica that differs."""
     found = AlarmRequest(action=REPLICA_DIFFERS, memberID=3, alarm=CORRUPT).SerializeToString()
     for node in VOTERS:
-        cluster[node].apply(CommandKind.ALARM, found)
+        fake_nodes[node].apply(CommandKind.ALARM, found)
 
 
-def test_a_repaired_replica_is_taken_in_again_and_then_its_alarm_ends(cluster):
-    mark_third(cluster)
-    cluster["voters_on_record"] = (1, 2)
-    assert not compare(cluster)
-    assert ("take in", 3) in cluster[1].log
-    cluster.update(voters=(1, 2), joining=(3,))
-    assert not compare(cluster), "it is not promoted yet"
-    cluster.update(voters=VOTERS, joining=(), voters_on_record=VOTERS)
-    assert compare(cluster)
-    assert all(not cluster[node].machine.alarms for node in VOTERS)
+def test_a_repaired_replica_is_taken_in_again_and_then_its_alarm_ends(fake_nodes):
+    """Node 3 has the right hash in a new data directory.
+
+    It is made a learner, and its alarm ends after its promotion.
+    """
+    mark_third(fake_nodes)
+    fake_nodes["voters_on_record"] = (1, 2)
+    assert not compare(fake_nodes)
+    assert ("take in", 3) in fake_nodes[1].log
+    fake_nodes.update(voters=(1, 2), joining=(3,))
+    assert not compare(fake_nodes), "it is not promoted yet"
+    fake_nodes.update(voters=VOTERS, joining=(), voters_on_record=VOTERS)
+    assert compare(fake_nodes)
+    assert all(not fake_nodes[node].machine.alarms for node in VOTERS)
 
 
-def test_the_alarm_of_a_learner_ends_when_its_state_is_correct(cluster):
-    cluster.update(voters=(1, 2), voters_on_record=(1, 2))
+def test_the_alarm_of_a_learner_ends_when_its_state_is_correct(fake_nodes):
+    fake_nodes.update(voters=(1, 2), voters_on_record=(1, 2))
     for node in VOTERS:
-        cluster[node].apply(CommandKind.PUT, put(b"odd" if node == 3 else b"same"))
-    (alarm,) = compare(cluster)
-    assert cluster[1].machine.alarms == {(3, CORRUPT)}
-    assert not compare(cluster), "it still differs"
-    cluster[3].machine = StateMachine(MemoryStore())  # an operator has emptied its directory, and it gets the log again
-    cluster[3].apply(CommandKind.PUT, put(b"same"))
-    cluster[3].apply(CommandKind.ALARM, alarm)
-    assert compare(cluster)
-    assert not cluster[1].machine.alarms
+        fake_nodes[node].apply(CommandKind.PUT, put(b"odd" if node == 3 else b"same"))
+    (alarm,) = compare(fake_nodes)
+    assert fake_nodes[1].machine.alarms == {(3, CORRUPT)}
+    assert not compare(fake_nodes), "it still differs"
+    # An operator has emptied the learner's directory, and it applies the log again.
+    fake_nodes[3].machine = StateMachine(MemoryStore())
+    fake_nodes[3].apply(CommandKind.PUT, put(b"same"))
+    fake_nodes[3].apply(CommandKind.ALARM, alarm)
+    assert compare(fake_nodes)
+    assert not fake_nodes[1].machine.alarms
 
 
-def test_the_alarm_of_a_removed_member_ends(cluster):
-    mark_third(cluster)
-    cluster["up"] = (1, 2)
-    assert not compare(cluster), "it is only down"
-    cluster.update(members=(1, 2), voters=(1, 2), voters_on_record=(1, 2))
-    assert compare(cluster)
-    assert not cluster[1].machine.alarms
+def test_the_alarm_of_a_removed_member_ends(fake_nodes):
+    mark_third(fake_nodes)
+    fake_nodes["up"] = (1, 2)
+    assert not compare(fake_nodes), "it is only down"
+    fake_nodes.update(members=(1, 2), voters=(1, 2), voters_on_record=(1, 2))
+    assert compare(fake_nodes)
+    assert not fake_nodes[1].machine.alarms
 
 
-def test_a_round_waits_for_a_silent_member_but_not_forever(cluster):
-    leader = cluster[1]
+def test_a_round_waits_for_a_silent_member_but_not_forever(fake_nodes):
+    """Nodes 1 and 2 differ, and node 3 never reaches the requested index. The round ends after `REPLY_MAX_S`."""
+    leader = fake_nodes[1]
     leader.apply(CommandKind.PUT, put(b"a"))
-    cluster[2].apply(CommandKind.PUT, put(b"b"))  # node 3 never gets that far
+    fake_nodes[2].apply(CommandKind.PUT, put(b"b"))
+    # The leader starts to lead at 100, and begins its first round after a short pause.
     for now in (100, 100 + SHORT_PAUSE_S, 100 + SHORT_PAUSE_S + REPLY_MAX_S - 0.01):
-        cluster["now"] = now
+        fake_nodes["now"] = now
         leader.check.work()
     assert leader.log == []
-    cluster["now"] += 0.02
+    fake_nodes["now"] += 0.02
     leader.check.work()
     assert leader.log == [("disagree", 1)]
 
 
 @pytest.mark.parametrize("damaged", VOTERS)
-def test_damage_that_a_read_finds_does_not_wait_for_the_next_round(cluster, damaged):
+def test_damage_that_a_read_finds_does_not_wait_for_the_next_round(fake_nodes, damaged):
     for node in VOTERS:
-        cluster[node].apply(CommandKind.PUT, put(b"same"))
-    assert not compare(cluster)
-    cluster[1].check.work()
-    cluster[damaged].machine.damage = "a block cannot be read"
-    for node in VOTERS * 3:  # no time passes
-        cluster[node].check.work()
-    assert [node for node in VOTERS if cluster[node].machine.is_diverged] == [damaged]
+        fake_nodes[node].apply(CommandKind.PUT, put(b"same"))
+    assert not compare(fake_nodes)
+    fake_nodes[1].check.work()
+    fake_nodes[damaged].machine.damage = "a block cannot be read"
+    # No time passes, so only the report of the damage can start a round.
+    for node in VOTERS * 3:
+        fake_nodes[node].check.work()
+    assert [node for node in VOTERS if fake_nodes[node].machine.is_diverged] == [damaged]

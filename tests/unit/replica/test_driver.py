@@ -1,4 +1,9 @@
-"""When the driver applies, and what it does around a pause. The simulator covers the order of the other effects."""
+"""When `Driver` applies entries, and what it does while the state machine pauses in the middle of a batch.
+
+The driver and the replica are real, and the replica leads a cluster of one. The host and the lease manager are mocks.
+The host's writes finish at once, and its `apply` pauses once in every batch. Each `driver.run()` resumes the paused
+batch, unless `resumes_apply` is False. The simulator covers the order of the other effects.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +17,22 @@ from tests.unit.replica.nodes import Table
 
 
 def apply_with_a_pause(applies):
+    """Stand for the state machine: pause once, and then return a result of None for each command."""
     yield
     return [[[None] * len(group.commands) for group in apply.groups] for apply in applies]
 
 
 @pytest.mark.parametrize("is_deposed", [False, True])
 def test_a_snapshot_is_sent_once_the_state_is_new_enough_and_only_by_a_leader(is_deposed: bool) -> None:
-    node, leases = Table(1).elect(1), Mock()
+    """During a pause, Raft asks for two snapshots. The one for node 2 needs only what is applied, and is sent at once.
+
+    The one for node 3 needs the paused entry. It is sent after the batch, unless the node was deposed meanwhile.
+    """
+    node = Table(1).elect(1)
+    leases = Mock()
     host = Mock(apply=apply_with_a_pause, begin_write=lambda persist: False, must_pause=lambda: False)
-    driver, raft = Driver(node.replica, leases, host), node.raft
+    driver = Driver(node.replica, leases, host)
+    raft = node.raft
     node.propose(b"a")
     driver.run()
     assert driver.is_applying
@@ -32,10 +44,13 @@ def test_a_snapshot_is_sent_once_the_state_is_new_enough_and_only_by_a_leader(is
         raft.step(2, Heartbeat(raft.term + 1, 0, 1))
     driver.run()
     assert host.send_snapshot.mock_calls[1:] == ([] if is_deposed else [call(3, raft.log.commit)])
-    assert (driver.is_applying, leases.applied.call_count, host.applied.call_count) == (False, 1, 1)
+    assert driver.is_applying is False
+    assert leases.applied.call_count == 1
+    assert host.applied.call_count == 1
 
 
 def test_entries_are_applied_again_after_a_paused_batch_was_given_up() -> None:
+    """A paused batch holds back the next entry. After `abandon_apply`, that entry starts a batch of its own."""
     node = Table(1).elect(1)
     host = Mock(apply=Mock(side_effect=apply_with_a_pause), begin_write=lambda persist: False, must_pause=lambda: False)
     driver = Driver(node.replica, Mock(), host)
@@ -45,11 +60,17 @@ def test_entries_are_applied_again_after_a_paused_batch_was_given_up() -> None:
     assert host.apply.call_count == 1
     driver.abandon_apply()
     driver.run()
-    assert (host.apply.call_count, host.applied.call_count) == (2, 0)
+    # The first batch was discarded and the second is paused, so the host was told of neither.
+    assert host.apply.call_count == 2
+    assert host.applied.call_count == 0
 
 
 @pytest.mark.parametrize("is_given_up", [False, True])
 def test_a_batch_ends_at_the_index_at_which_the_state_is_to_be_read(is_given_up: bool) -> None:
+    """`batch_end` cuts three committed entries after the second.
+
+    If that batch is given up, the third is dropped too.
+    """
     node = Table(1).elect(1)
     host = Mock(apply=Mock(side_effect=apply_with_a_pause), begin_write=lambda persist: False, must_pause=lambda: False)
     driver = Driver(node.replica, Mock(), host)

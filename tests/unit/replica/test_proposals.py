@@ -1,4 +1,12 @@
-"""Commands that callers wait for: how they are sent, sent again, answered and forgotten."""
+"""Commands that callers wait for: how they are sent, sent again, answered and forgotten.
+
+`Proposals` holds a node's own commands. `add(kind, payload, waiter)` queues one, where the waiter identifies the
+caller. `take(term)` returns the queued commands with their sequence numbers, and counts them as sent in that term. An
+*incarnation* identifies one process of a node.
+
+`ForwardFilter` is the leader's defence against commands that are forwarded twice. `unseen(term, node, incarnation,
+commands)` returns those that it has not accepted before.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +24,14 @@ def proposals() -> Proposals:
 
 
 def add(proposals: Proposals, *payloads: bytes) -> list[object]:
+    """Queue a command for each payload. Its waiter is the payload as a string."""
     return [proposals.add(1, payload, payload.decode()) for payload in payloads]
 
 
 def seen(
     proposals: Proposals, commands: tuple[Command, ...], origin: int = ME, incarnation: int = INCARNATION
 ) -> list[object]:
-    """The waiters that are answered when an entry with these commands is applied."""
+    """Apply an entry with these commands, and return the waiters that get an answer."""
     out: list[tuple[object, object]] = []
     proposals.applied(Group(origin, incarnation, commands), [f"result {command.seq}" for command in commands], out)
     return [waiter for waiter, _ in out]
@@ -47,7 +56,8 @@ def test_commands_of_another_node_or_incarnation_answer_no_caller(proposals: Pro
 
 
 def test_a_command_that_is_abandoned_before_it_is_sent_is_dropped(proposals: Proposals) -> None:
-    first, _ = proposals.add(1, b"a", "a"), proposals.add(1, b"b", "b")
+    first = proposals.add(1, b"a", "a")
+    proposals.add(1, b"b", "b")
     first.abandoned = True
     assert [c.payload for c in proposals.take(1)] == [b"b"]
     assert len(proposals) == 1
@@ -66,15 +76,13 @@ def test_when_a_later_term_is_applied_a_lost_command_is_queued_again(proposals: 
     add(proposals, b"a", b"b")
     old = proposals.take(3)
     add(proposals, b"c")
-    proposals.requeue_lost(3)  # in its own term, the command may still be applied
+    # While entries of its own term are applied, a command may still follow, so only "c" is queued.
+    proposals.requeue_lost(3)
     assert proposals.queued == 1
     proposals.requeue_lost(4)
     requeued = proposals.take(4)
-    assert [(c.seq, c.payload) for c in requeued] == [
-        (3, b"c"),
-        (4, b"a"),
-        (5, b"b"),
-    ]  # rising, none used twice
+    # The lost commands get new numbers, so their old copies answer nobody.
+    assert [(c.seq, c.payload) for c in requeued] == [(3, b"c"), (4, b"a"), (5, b"b")]
     assert seen(proposals, old) == []
     assert seen(proposals, requeued) == ["c", "a", "b"]
 
@@ -118,6 +126,7 @@ def test_has_sent_tells_whether_commands_are_under_way(proposals: Proposals) -> 
 
 
 def test_a_lost_command_that_is_abandoned_holds_up_no_other(proposals: Proposals) -> None:
+    """New commands wait while `has_sent` is true, so an abandoned command must stop counting as under way."""
     gone = proposals.add(1, b"a", "a")
     proposals.take(1)
     gone.abandoned = True
@@ -126,6 +135,9 @@ def test_a_lost_command_that_is_abandoned_holds_up_no_other(proposals: Proposals
 
 
 def test_commands_that_a_snapshot_may_include_have_an_unknown_result(proposals: Proposals) -> None:
+    """A snapshot of term 3 may include what was sent in terms 2 and 3, but not what was sent later
+    or is still queued.
+    """
     add(proposals, b"a")
     proposals.take(2)
     gone = proposals.add(1, b"gone", "gone")
@@ -150,7 +162,7 @@ def test_queued_commands_whose_caller_has_gone_are_forgotten(proposals: Proposal
     assert [c.payload for c in proposals.take(1)] == [b"a"]
 
 
-# What the leader remembers.
+# The leader's filter.
 
 
 def numbered(*numbers: int) -> tuple[Command, ...]:
@@ -162,8 +174,9 @@ def test_a_command_that_arrives_twice_is_accepted_once() -> None:
     assert forward_filter.unseen(1, 2, 20, numbered(1, 2)) == numbered(1, 2)
     assert list(forward_filter.unseen(1, 2, 20, numbered(1, 2, 3))) == list(numbered(3))
     assert list(forward_filter.unseen(1, 2, 20, numbered(2))) == []
-    assert forward_filter.unseen(1, 2, 20, numbered(7)) == numbered(7)  # numbers may be left out
-    assert forward_filter.unseen(1, 3, 20, numbered(1)) == numbered(1)  # another node
+    # Numbers may be skipped, and each node has its own.
+    assert forward_filter.unseen(1, 2, 20, numbered(7)) == numbered(7)
+    assert forward_filter.unseen(1, 3, 20, numbered(1)) == numbered(1)
     assert forward_filter.unseen(1, 2, 20, ()) == ()
 
 
@@ -191,7 +204,7 @@ def test_the_number_of_remembered_incarnations_is_limited() -> None:
 
 
 def test_a_node_that_is_heard_is_not_forgotten_however_often_another_starts() -> None:
-    """Its commands were executed twice when it sent them again after a stream broke."""
+    """If node 2's many restarts evicted node 3, a command that node 3 sends again would be executed twice."""
     forward_filter = ForwardFilter()
     forward_filter.unseen(1, 3, 30, numbered(1))
     for incarnation in range(1, 3 * ForwardFilter.INCARNATIONS_MAX):

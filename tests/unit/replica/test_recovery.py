@@ -1,4 +1,8 @@
-"""The rules of `recover` that tests/unit/server/recovery/test_recover.py does not reach with files."""
+"""The rules of `recover` that tests/unit/server/recovery/test_recover.py does not reach with files.
+
+A *survivor* is a data directory of a lost cluster, and its *history* is the ID of the bootstrap or restore that it
+stems from, or 0 if that is unknown. `Conflict(reason, position, other)` names two survivors by their positions.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +11,25 @@ from dataclasses import replace
 from raftkv.raft.types import ConfState, StoreRecord
 from raftkv.replica.recovery import Conflict, SurvivorFacts, find_conflict, has_every_write
 
+# Each of three voters has a data directory (store) on record, which is known to have reached index 5.
 CONF = ConfState((1, 2, 3), stores=tuple(StoreRecord(node, 10 * node, 5) for node in (1, 2, 3)))
-ONE, TWO = (SurvivorFacts(node=node, store=10 * node, last_index=5) for node in (1, 2))
+ONE = SurvivorFacts(node=1, store=10, last_index=5)
+TWO = SurvivorFacts(node=2, store=20, last_index=5)
 
 
 def test_two_known_histories_are_not_compared() -> None:
+    """An unknown history conflicts with none, but the histories 7 and 8 conflict."""
     assert find_conflict([SurvivorFacts(history=history) for history in (0, 7, 0, 7)]) is None
     assert find_conflict([SurvivorFacts(history=history) for history in (0, 7, 8)]) == Conflict("history", 2, 1)
 
 
 def test_a_majority_needs_whole_stores_in_both_halves_of_a_joint_change() -> None:
     assert has_every_write([ONE, TWO], CONF, conf_changes_follow=False)
+    # A directory that ends before its recorded index has lost entries, and does not count.
     assert not has_every_write([ONE, replace(TWO, last_index=4)], CONF, conf_changes_follow=False)
+    # The outgoing voters need node 3 for their majority.
     assert not has_every_write([ONE, TWO], replace(CONF, outgoing=(1, 3)), conf_changes_follow=False)
+    # Without records, no directory is known to be whole.
     assert not has_every_write([ONE, TWO], replace(CONF, stores=()), conf_changes_follow=False)
 
 

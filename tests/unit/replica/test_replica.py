@@ -1,4 +1,16 @@
-"""What a replica does, in which order, and which answers its callers get."""
+"""What a `Replica` does, in which order, and which answers its callers get.
+
+`Table(n)` has the real replicas 1 to n, with fake disks, a fake network and a fake state machine. Nothing happens by
+itself. A node's `turn()` queues its messages in `out` and its writes in `writes`, `disk()` finishes the writes, and
+`work()` does both. `deliver(kinds)` passes the queued messages on, and `settle()` repeats all this without letting time
+pass. The nodes in `cut` are frozen and unreachable. A heartbeat is due on every tick, and an election after 10.
+
+`propose(payload)` uses the payload as the caller's identity too. `answered()` lists the callers that got a result,
+`unknown` those whose outcome is unknown, and `reads` those whose read may be served. `payloads()` lists the commands of
+each applied entry. A follower sends its commands to the leader in a `Forward(term, incarnation, commands)`.
+
+While a node has commands in flight, it holds new ones back to batch them, until the next tick.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +18,7 @@ import pytest
 
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, InstallSnapshot, ReadIndex, Vote, VoteReply
-from raftkv.raft.types import ConfState, EntryKind, Role, SnapshotMeta
+from raftkv.raft.types import ConfState, Entry, EntryKind, Role, SnapshotMeta
 from raftkv.replica.effects import Forward, PeerMessage
 from raftkv.replica.replica import ENTRIES_IN_FLIGHT_MAX, FORGET_TICKS, Replica
 from raftkv.state.commands import Command, decode_batch
@@ -36,7 +48,8 @@ def test_a_vote_leaves_only_when_it_is_durable() -> None:
     (effects,) = node.turn()
     assert effects.persist is not None
     assert effects.persist.hard_state is not None
-    assert (effects.persist.hard_state.term, effects.persist.hard_state.vote) == (5, 2)
+    assert effects.persist.hard_state.term == 5
+    assert effects.persist.hard_state.vote == 2
     assert node.out == []
     node.disk()
     node.turn()
@@ -55,11 +68,12 @@ def test_an_acknowledgement_leaves_only_when_the_entries_are_durable(three: Tabl
 
 
 def test_acknowledgements_wait_for_their_own_write_only(three: Table) -> None:
-    follower, term = three[2], three[1].raft.term
-    last, last_term = follower.raft.log.last, follower.raft.log.last_term
-    entries = three[1].log.entries(last, last + 1, 1)
-    one = entries[0].__class__(last + 1, term, EntryKind.NORMAL, b"")
-    two = entries[0].__class__(last + 2, term, EntryKind.NORMAL, b"")
+    follower = three[2]
+    term = three[1].raft.term
+    last = follower.raft.log.last
+    last_term = follower.raft.log.last_term
+    one = Entry(last + 1, term, EntryKind.NORMAL, b"")
+    two = Entry(last + 2, term, EntryKind.NORMAL, b"")
     follower.out.clear()
     follower.replica.receive(1, Append(term, last, last_term, (one,), 0))
     follower.turn()
@@ -84,13 +98,15 @@ def test_the_leader_sends_while_its_own_write_is_under_way(three: Table) -> None
 
 def test_the_leader_counts_itself_only_when_its_own_write_is_done(three: Table) -> None:
     three.cut = {3}
-    leader, follower = three[1], three[2]
+    leader = three[1]
+    follower = three[2]
     leader.propose(b"a")
     leader.turn()
     three.deliver()
     follower.work()
     three.deliver()
-    leader.turn()  # it has the acknowledgement of 2, but its own disk is slow
+    # The leader has the acknowledgement of node 2, but its own write is not finished.
+    leader.turn()
     assert leader.raft.commit < leader.raft.log.last
     assert leader.answered() == []
     leader.disk()
@@ -100,6 +116,7 @@ def test_the_leader_counts_itself_only_when_its_own_write_is_done(three: Table) 
 
 def test_a_single_node_applies_only_what_is_durable() -> None:
     node = SteppedReplica(1, (1,))
+    # The node elects itself.
     node.replica.tick()
     node.work()
     node.replica.tick()
@@ -132,7 +149,7 @@ def test_all_waiting_commands_share_one_entry(three: Table) -> None:
 def test_followers_are_told_of_a_commit_within_two_ticks_unless_an_append_carries_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Watches on followers saw a single write only with the next heartbeat."""
+    """Heartbeats are 20 ticks apart here, but a watch on a follower must not wait that long for a single write."""
     slow_heartbeats = RaftConfig(heartbeat_ticks=20, election_ticks=100, disk_stall_ticks=1000)
     monkeypatch.setattr(nodes, "CONFIG", slow_heartbeats)
     table = Table(3)
@@ -146,7 +163,8 @@ def test_followers_are_told_of_a_commit_within_two_ticks_unless_an_append_carrie
     assert [table[id].payloads() for id in (2, 3)] == [[[b"a"]], [[b"a"]]]
 
     heartbeats: list[PeerMessage] = []
-    for payload in (b"b", b"c", b"d", b"e"):  # one in each tick: its append carries the previous commit
+    # With one write in each tick, each append carries the previous commit, so no extra message is needed.
+    for payload in (b"b", b"c", b"d", b"e"):
         leader.propose(payload)
         leader.turn()
         heartbeats += [message for _, message in leader.out if isinstance(message, Heartbeat)]
@@ -182,9 +200,10 @@ def test_commands_wait_while_forwarded_ones_are_under_way(three: Table) -> None:
 
 @pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
 def test_commands_do_not_wait_for_a_slow_round_trip(three: Table, node_id: int) -> None:
+    """Nothing is delivered. A command is sent at once if it is the first, or the first after a tick."""
     node = three[node_id]
     sent_counts = []
-    for number in range(5):  # nothing is delivered
+    for number in range(5):
         node.propose(b"%d" % number)
         node.turn()
         sent_counts.append(len(node.writes if node_id == 1 else node.forwards()))
@@ -196,6 +215,7 @@ def test_commands_do_not_wait_for_a_slow_round_trip(three: Table, node_id: int) 
 
 
 def test_abandoned_commands_do_not_pile_up_behind_a_leader_that_commits_nothing(three: Table) -> None:
+    """A follower stops forwarding after `ENTRIES_IN_FLIGHT_MAX` messages, and starts again once entries are applied."""
     follower = three[2]
 
     def count_forwards_of_callers_that_time_out() -> int:
@@ -214,6 +234,7 @@ def test_abandoned_commands_do_not_pile_up_behind_a_leader_that_commits_nothing(
 
 
 def test_many_commands_do_not_wait() -> None:
+    """A batch of `batch_commands_min` commands is proposed without waiting for the entries in flight."""
     table = Table(3, batch_commands_min=2, entries_in_flight_max=3)
     leader = table.elect(1)
     for number in range(8):
@@ -233,6 +254,7 @@ def test_entries_and_forwarded_messages_are_cut_by_bytes() -> None:
     table[2].propose(b"y" * 50)
     table.elect(1)
     sizes = [[sum(len(p) for _, _, p in g.commands) for g in decode_batch(e.data)] for e in table[1].entries]
+    # Two commands of 5 bytes fill an entry, and the one of 50 bytes gets an entry of its own.
     assert [sum(size) for size in sizes if size] == [10, 10, 5, 50]
     assert len(table[2].answered()) == 6
 
@@ -261,7 +283,8 @@ def test_a_command_that_is_abandoned_before_it_is_sent_never_gets_into_the_log()
 def test_a_lost_command_is_proposed_again_to_the_next_leader_once(three: Table) -> None:
     three[3].propose(b"a")
     three[3].turn()
-    three[3].out.clear()  # the message is lost
+    # The forwarded command is lost, and then the leader dies.
+    three[3].out.clear()
     three.cut = {1}
     three[2].replica.peer_died(1)
     three[3].replica.peer_died(1)
@@ -277,12 +300,13 @@ def test_a_command_that_the_old_leader_had_committed_is_not_proposed_again(three
     three[3].propose(b"a")
     three[3].turn()
     three.deliver(Forward)
-    three[1].work()  # it proposes the command
+    # The leader proposes the command, and commits it without telling the others.
+    three[1].work()
     three.deliver(Append)
     three[2].work()
     three[3].work()
     three.deliver(AppendReply)
-    three[1].work()  # it commits the entry, but no other node is told
+    three[1].work()
     assert three[1].payloads() == [[b"a"]]
     three[1].out.clear()
     three.cut = {1}
@@ -322,7 +346,10 @@ def test_a_command_that_is_sent_again_without_need_is_proposed_once(three: Table
 
 
 def test_a_stream_renewed_while_no_leader_is_known_is_remembered(three: Table) -> None:
-    """Found by simulation: a follower that lost its leader for a moment never sent its commands again."""
+    """A command is lost, and the stream is reopened while the follower takes its leader for dead.
+
+    When the same leader is heard again, the follower must send the command again.
+    """
     follower = three[3]
     follower.propose(b"a")
     follower.turn()
@@ -338,7 +365,7 @@ def test_a_stream_renewed_while_no_leader_is_known_is_remembered(three: Table) -
 
 
 def test_a_caller_that_has_gone_does_not_hold_up_the_others(three: Table) -> None:
-    """Commands wait for those that are under way. A lost one must not hold them back for ever."""
+    """Commands wait for those in flight. One that was lost and abandoned is not sent again, and must not block them."""
     follower = three[3]
     pending = follower.replica.propose(1, b"a", "a")
     follower.turn()
@@ -369,8 +396,12 @@ def test_leader_only_commands_go_before_those_of_clients(three: Table) -> None:
 
 
 def test_leader_only_commands_are_not_forwarded() -> None:
-    """Neither by a deposed leader nor by a follower. Clients' commands are forwarded."""
-    three = Table(3, batch_hold_ticks=2)  # so that commands are still queued when the leader learns of its successor
+    """A cut-off leader has sent one command of each sort and queued another. Only the clients' reach its successor.
+
+    Leader-only commands, such as lease expiries, are valid in one term only, so their outcome is reported as unknown.
+    """
+    # The longer hold keeps commands queued until the leader learns of its successor.
+    three = Table(3, batch_hold_ticks=2)
     three.elect(1)
     three.cut = {1}
     three[1].replica.propose(1, b"sent", "sent", leader_only=True)
@@ -391,6 +422,7 @@ def test_leader_only_commands_are_not_forwarded() -> None:
     assert three[1].unknown == ["queued", "sent"]
     assert three[1].answered() == [b"client's, queued", b"client's, sent"]
     assert pending_count(three[1].replica) == 0
+    # A follower drops a leader-only command too.
     three[1].replica.propose(1, b"by a follower", "never", leader_only=True)
     three.tick(5)
     assert three[1].forwards() == []
@@ -398,6 +430,7 @@ def test_leader_only_commands_are_not_forwarded() -> None:
 
 
 def test_a_restarted_node_ignores_answers_to_its_earlier_process(three: Table) -> None:
+    """Each process numbers its commands from 1, so the result of "a" must not be taken for that of "b"."""
     follower = three[3]
     follower.propose(b"a")
     follower.turn()
@@ -411,7 +444,9 @@ def test_a_restarted_node_ignores_answers_to_its_earlier_process(three: Table) -
 
 
 def test_after_a_snapshot_the_result_of_sent_commands_is_unknown(three: Table) -> None:
-    follower, term = three[3], three[1].raft.term
+    """The snapshot may include "a", which was sent. "b" was still queued, so it is forwarded afterwards."""
+    follower = three[3]
+    term = three[1].raft.term
     follower.propose(b"a")
     follower.turn()
     follower.out.clear()
@@ -435,10 +470,12 @@ def test_an_entry_that_is_not_a_batch_of_commands_is_skipped(three: Table) -> No
     three.settle()
     three.tick()
     assert three[2].answered() == [b"a"]
+    # All nodes have passed the leader's empty entry, the malformed one and the command.
     assert {node.raft.log.applied for node in three.nodes.values()} == {3}
 
 
 def test_a_command_that_cannot_be_encoded_is_ignored(three: Table) -> None:
+    """A peer forwards a command whose kind does not fit into a byte, and then an empty batch."""
     three[1].replica.receive(2, Forward(three[1].raft.term, 7, (Command(1, 256, b""),)))
     three[1].replica.receive(2, Forward(three[1].raft.term, 7, ()))
     three.settle()
@@ -450,7 +487,8 @@ def test_a_command_that_cannot_be_encoded_is_ignored(three: Table) -> None:
 
 
 def test_a_read_waits_until_its_index_is_applied(three: Table) -> None:
-    leader, follower = three[1], three[2]
+    leader = three[1]
+    follower = three[2]
     leader.propose(b"a")
     leader.work()
     three.deliver(Append)
@@ -518,11 +556,13 @@ def test_a_leader_that_is_cut_off_serves_no_read(three: Table) -> None:
 
 
 def test_a_follower_with_a_watch_is_told_of_a_commit_at_once(three: Table) -> None:
+    """Without a tick, only the follower that asks for commit notices learns of a commit, and only while it asks."""
     three[2].raft.wants_commit_notice = True
-    three.tick(5)  # the leader learns it from a heartbeat reply
+    # The leader learns from a heartbeat reply that node 2 wants notices.
+    three.tick(5)
     before = three[2].raft.commit
     three[1].propose(b"a")
-    three.settle()  # no tick
+    three.settle()
     assert three[2].raft.commit == before + 1
     assert three[3].raft.commit == before
     three[2].raft.wants_commit_notice = False
@@ -539,7 +579,8 @@ def test_a_read_that_a_change_of_leader_has_dropped_goes_to_the_new_leader_at_on
     three[2].out.clear()
     three[1].raft.transfer_leadership(3)
     three.settle()
-    assert (three[2].raft.leader, three[2].reads) == (3, ["r"])
+    assert three[2].raft.leader == 3
+    assert three[2].reads == ["r"]
 
 
 def test_a_deposed_leader_forgets_its_own_entries_when_a_snapshot_replaces_them(three: Table) -> None:
@@ -549,11 +590,15 @@ def test_a_deposed_leader_forgets_its_own_entries_when_a_snapshot_replaces_them(
     term = leader.raft.term + 1
     leader.replica.receive(2, InstallSnapshot(term, SnapshotMeta(leader.raft.log.last, term, ConfState((1, 2, 3)))))
     leader.work()
-    assert (leader.unknown, leader.replica._proposed) == ([b"a"], {})
+    assert leader.unknown == [b"a"]
+    assert leader.replica._proposed == {}
 
 
 def test_a_forwarded_command_may_be_of_any_kind_that_fits_into_a_byte(three: Table) -> None:
-    """A later version may know it. The state machine then refuses it, so that its caller gets an answer."""
+    """An unknown kind may belong to a later version.
+
+    It must reach the state machine, so that its caller is answered.
+    """
     three[2].replica.propose(255, b"a", "caller")
     three.settle()
     assert three[2].answered() == ["caller"]

@@ -1,4 +1,9 @@
-"""Reads that wait for a read index: which round they share, and what happens when one is lost."""
+"""`PendingReads`: which linearizable reads share a round, and what happens when a round is lost.
+
+A *round* is one request to Raft for a read index, and its *context* is the request's ID. No Raft runs here. The test
+reports the outcome with `confirmed(context, read_index)` or `dropped(context)`. An unanswered round is repeated after
+more than 5 ticks.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +20,13 @@ class Rounds:
         self.contexts: list[int] = []
 
     def begin(self, tick: int = 0) -> list[int]:
-        """Begin a round if one is needed; returns its context."""
+        """Begin a round if one is needed. Return a list with its context, or an empty list."""
         before = len(self.contexts)
         self.reads.start_round(tick, self.contexts.append)
         return self.contexts[before:]
 
     def served(self, applied: int) -> list[object]:
+        """Return the callers whose reads may be served once the index `applied` is applied."""
         out: list[object] = []
         self.reads.take_served(applied, out)
         return out
@@ -85,7 +91,8 @@ def test_a_round_without_an_answer_is_repeated(rounds: Rounds) -> None:
 
 def test_without_a_leader_reads_wait(rounds: Rounds) -> None:
     rounds.reads.add("a")
-    rounds.reads.start_round(0, rounds.reads.dropped)  # what a replica does when there is no leader
+    # A replica without a leader drops the round at once.
+    rounds.reads.start_round(0, rounds.reads.dropped)
     assert rounds.reads.waiting
     (context,) = rounds.begin()
     rounds.reads.confirmed(context, 0)
@@ -93,6 +100,9 @@ def test_without_a_leader_reads_wait(rounds: Rounds) -> None:
 
 
 def test_abandoned_reads_are_neither_served_nor_kept(rounds: Rounds) -> None:
+    """Every second read is abandoned, among confirmed ones (a to f), those in a round (g, h) and
+    waiting ones (i, j).
+    """
     reads = [rounds.reads.add(waiter) for waiter in "abcdef"]
     (first,) = rounds.begin()
     rounds.reads.confirmed(first, 9)
@@ -104,11 +114,13 @@ def test_abandoned_reads_are_neither_served_nor_kept(rounds: Rounds) -> None:
     assert len(rounds.reads) == 10
     rounds.reads.forget_abandoned()
     assert len(rounds.reads) == 5
+    # Read "b" is abandoned after the purge.
     reads[1].abandoned = True
     assert rounds.served(9) == ["d", "f"]
 
 
 def test_a_round_that_always_takes_longer_than_the_timeout_is_given_more_time(rounds: Rounds) -> None:
+    """The timeout doubles from 5 ticks to at most 40, and a round is repeated one tick after its timeout."""
     rounds.reads.add("a")
     assert [tick for tick in range(130) if rounds.begin(tick)] == [0, 6, 17, 38, 79, 120]
     rounds.reads.confirmed(rounds.contexts[-1], 4)

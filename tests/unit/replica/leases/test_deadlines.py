@@ -1,4 +1,9 @@
-"""Deadlines: the heap against a plain dictionary, and what it costs."""
+"""`Deadlines`, a priority queue of items and their deadlines, behaves like a dictionary and keeps its heap small.
+
+`pop_due(now, steps_max)` removes and returns the items that are due, and examines at most `steps_max` heap entries.
+Postponing or discarding an item leaves its old entry in the heap. The heap is rebuilt when it has more than 1,000
+entries beyond twice the number of items.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftkv.replica.leases.deadlines import Deadlines
 
+# Each step is (operation, item, seconds until the deadline). For "pass", the second field is the time that passes.
 STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("set"), st.integers(0, 9), st.integers(0, 100)),
@@ -20,6 +26,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_it_is_a_dictionary_that_knows_what_is_due(steps: list[tuple[str, int, int]]) -> None:
+    """After any sequence of operations, the queue agrees with a plain dictionary of deadlines."""
     deadlines = Deadlines()
     plain: dict[int, float] = {}
     now = 0.0
@@ -46,6 +53,7 @@ def test_it_is_a_dictionary_that_knows_what_is_due(steps: list[tuple[str, int, i
 
 
 def test_putting_off_costs_no_place_in_the_heap() -> None:
+    """Postponing 100 items about a thousand times each adds no heap entry, and none is due at its old deadline."""
     deadlines = Deadlines()
     for each in range(100):
         deadlines.set(each, 10.0)
@@ -58,6 +66,7 @@ def test_putting_off_costs_no_place_in_the_heap() -> None:
 
 
 def test_what_was_forgotten_does_not_gather() -> None:
+    """The entries of discarded items are removed from the heap, although their deadlines never come."""
     deadlines = Deadlines()
     for each in range(100_000):
         deadlines.set(each, 1e9)
@@ -73,6 +82,7 @@ def test_a_call_takes_no_more_steps_than_it_may() -> None:
         deadlines.set(each, float(each))
     assert deadlines.pop_due(100.0, 4) == [0, 1, 2, 3]
     assert deadlines.pop_due(100.0, 100) == [4, 5, 6, 7, 8, 9]
+    # Clearing the queue also removes an item that is due.
     deadlines.set(3, 1.0)
     deadlines.clear()
     assert deadlines.pop_due(100.0, 100) == []
@@ -80,12 +90,15 @@ def test_a_call_takes_no_more_steps_than_it_may() -> None:
 
 
 def test_the_heap_is_rebuilt_so_seldom_that_forgetting_costs_a_few_steps_on_average() -> None:
-    deadlines, rebuilt = Deadlines(), 0
+    deadlines = Deadlines()
+    copied_entries = 0
     for each in range(3_000):
         deadlines.set(each, float(each))
     for each in range(2_990):
         heap = deadlines._heap
         deadlines.discard(each)
-        rebuilt += len(deadlines._heap) * (deadlines._heap is not heap)
-    assert 0 < rebuilt < 3_000
+        if deadlines._heap is not heap:
+            copied_entries += len(deadlines._heap)
+    # The heap was rebuilt, and all rebuilds together have copied less than one entry for each item.
+    assert 0 < copied_entries < 3_000
     assert deadlines.pop_due(1e9, 10_000) == list(range(2_990, 3_000))

@@ -1,10 +1,16 @@
-"""Known lease bugs of other systems: ours must not have them, and the checks must see them.
+"""raftkv does not have the lease bugs that are known from other systems, and these checks would find them.
 
-Three nodes keep and ask about leases as they do in a cluster; a log that only grows, elections, rounds and delays are
-played. What consensus guarantees is given here, and nothing more: a node that was deposed does not know it, what it
-proposes may reach the new leader and be committed in the new term, and its rounds never end.
+Each of three nodes runs the real `LeaseManager` and the real state machine. Raft and the network are faked by
+`FakeConsensus`, which guarantees no more than Raft does. A deposed leader keeps believing that it leads, what it
+proposes may still be committed in its successor's term, and only its heartbeat rounds never complete.
 
-A mutant is our own code with the bug put in; it must fail the check for that bug.
+Only the leader tracks deadlines, in its `Lessor`, and a new leader gives each lease its full TTL again. So that
+elections cannot keep an abandoned lease alive forever, the leader writes a *checkpoint* to the log after half a TTL
+without a renewal. The checkpoint records the time that is left, and a later leader counts that time from the moment at
+which it applied the checkpoint. A renewal is acknowledged only after an entry has cleared the checkpoint.
+
+The file has three checks, followed by mutants, each of which patches one bug into raftkv. `test_sound` runs each check
+on the real code. `test_mutant_is_found` expects the check that `MUTANTS` pairs with a mutant to fail.
 """
 
 from __future__ import annotations
@@ -28,41 +34,51 @@ from raftkv.state.sessions import SessionEvent
 from raftkv.state.store import MemoryStore
 from tests.support.mutants import mutation_tests
 
-Then = Callable[[Result | None], None]
+OnResult = Callable[[Result | None], None]
 
 NODES = (1, 2, 3)
 TICK_S = 0.1
 TTLS_S = (2, 3, 12, 20)
+INCARNATION = 1 << 40
 
 
-class World:
-    """What the nodes share: the log, time and who leads, and what a careful client may believe."""
+class FakeConsensus:
+    """Stands for Raft, the network, the clock and the clients. Every entry of its one log is committed at once.
+
+    It also checks the central promise: `pass_tick` fails if a lease expires before `safe_until`.
+    """
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now = 1000.0
-        self.log: list[tuple[int, CommandKind | None, bytes]] = []  # term, kind (None: a term's first), payload
-        self.state = StateMachine(MemoryStore())  # with all of the log
+        # Each entry is (term, kind, payload). The kind is None for a leader's first entry, which is empty.
+        self.log: list[tuple[int, CommandKind | None, bytes]] = []
+        # This state machine applies the whole log on every tick, so it shows which leases really exist.
+        self.state = StateMachine(MemoryStore())
         self.term = 0
-        self.nodes = {node_id: Node(self, node_id) for node_id in NODES}
-        self.under_way: list[tuple[float, Callable[[], None]]] = []  # messages, rounds and proposals
-        self.safe_until: dict[int, float] = {}  # by lease, for whoever got an acknowledgement
-        self.answered: dict[int, int] = {}  # what each keepalive was told last
+        self.nodes = {node_id: SimulatedLeaseHost(self, node_id) for node_id in NODES}
+        # The messages, heartbeat rounds and proposals in flight, each with the time at which it arrives.
+        self.under_way: list[tuple[float, Callable[[], None]]] = []
+        # For each lease, the time until which its client has been promised that it lasts.
+        self.safe_until: dict[int, float] = {}
+        # For each lease, the TTL in the answer to its latest keepalive. It is 0 for "lease not found".
+        self.answered: dict[int, int] = {}
         self.revoked: set[int] = set()
-        self.born: dict[int, float] = {}
-        self.ended: dict[int, float] = {}
+        self.granted_at: dict[int, float] = {}
+        self.ended_at: dict[int, float] = {}
         self.elect(1)
 
     def later(self, call: Callable[[], None], at_most_s: float = 0.4) -> None:
+        """Run `call` after a random delay."""
         self.under_way.append((self.now + self.rng.random() * at_most_s, call))
 
     def append(self, kind: CommandKind | None, payload: bytes) -> int:
-        """Commit in the term of now; its index."""
+        """Commit an entry in the current term, and return its index."""
         self.log.append((self.term, kind, payload))
         return len(self.log)
 
     def elect(self, node_id: int) -> None:
-        """Another leader. The one before learns of it later, or when it hears of the new one."""
+        """Make a node the leader of a new term. Followers learn of it within 0.5 s, but a deposed leader within 8 s."""
         self.term += 1
         before = [node for node in self.nodes.values() if node.leader == node.node_id]
         winner = self.nodes[node_id]
@@ -75,6 +91,7 @@ class World:
                 self.later(lambda node=node, term=self.term: node.follow(node_id, term), delay_s)  # type: ignore[misc]
 
     def pass_tick(self) -> None:
+        """Advance the time by one tick, and assert that no lease has expired before the time promised to its client."""
         self.now += TICK_S
         due = [call for at, call in self.under_way if at <= self.now]
         self.under_way = [each for each in self.under_way if each[0] > self.now]
@@ -84,9 +101,9 @@ class World:
             node.tick()
         for term, kind, payload in self.log[self.state.applied_index :]:
             self.state.apply(self.state.applied_index + 1, term, groups(kind, payload))
-        for lease in [lease for lease in self.born if lease not in self.ended]:
+        for lease in [lease for lease in self.granted_at if lease not in self.ended_at]:
             if lease not in self.state.leases:
-                self.ended[lease] = self.now
+                self.ended_at[lease] = self.now
                 if lease not in self.revoked:
                     assert self.now >= self.safe_until[lease], f"lease {lease} ended early"
 
@@ -95,7 +112,7 @@ class World:
     def grant(self, lease: int, ttl_s: int) -> None:
         sent = self.now
         self.append(CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl_s).SerializeToString())
-        self.born[lease] = sent
+        self.granted_at[lease] = sent
         self.safe_until[lease] = sent + ttl_s
 
     def revoke(self, lease: int) -> None:
@@ -103,44 +120,50 @@ class World:
         self.append(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease).SerializeToString())
 
     def keep_alive(self, node_id: int, lease: int) -> None:
-        """Ask any node; it may take long."""
-        self.nodes[node_id].leasing.submit_request(lease, (lease, self.now, lease in self.revoked), renew=True)
+        """Send a keepalive through any node. The answer arrives later, in that node's `resolve`."""
+        waiter = (lease, self.now, lease in self.revoked)
+        self.nodes[node_id].leasing.submit_request(lease, waiter, renew=True)
 
 
 def groups(kind: CommandKind | None, payload: bytes) -> list[Group]:
+    """Return an entry's commands in the form that the state machine takes."""
     return [] if kind is None else [Group(1, 1, (Command(1, kind, payload),))]
 
 
-class Node:
-    """A replica; what `LeaseManager` sees of it."""
+class SimulatedLeaseHost:
+    """One node. It applies the shared log at its own pace, and is the `LeaseHost` of a real `LeaseManager`."""
 
-    def __init__(self, world: World, node_id: int) -> None:
+    def __init__(self, consensus: FakeConsensus, node_id: int) -> None:
         self.node_id = node_id
         self.machine = StateMachine(MemoryStore())
         self.leader = 0
         self.term = 0
         self.cloned_election = False
+        # Until this time, the node applies no entries as a follower.
         self.deaf_until = 0.0
-        self._world = world
-        self._waiting: list[tuple[int, Then]] = []  # by index, in the order of the log
-        self.leasing = LeaseManager(self, lambda: world.now, 1 << 40, lambda waiter: False)
+        self._consensus = consensus
+        # The callbacks of this node's proposals, each with the index of its entry.
+        self._waiting: list[tuple[int, OnResult]] = []
+        self.leasing = LeaseManager(self, lambda: consensus.now, INCARNATION, lambda waiter: False)
 
     def restart(self) -> None:
-        """All that is not stored is lost."""
+        """Keep the stored state, and lose all that the lease manager had in memory."""
         assert isinstance(self.machine.store, MemoryStore)
         self.machine = StateMachine(self.machine.store.copy())
-        self.leasing = LeaseManager(self, lambda: self._world.now, 1 << 40, lambda waiter: False)
+        self.leasing = LeaseManager(self, lambda: self._consensus.now, INCARNATION, lambda waiter: False)
 
     def install(self) -> None:
-        """A snapshot takes the place of the state; what lies between is not heard of."""
-        assert isinstance(self._world.state.store, MemoryStore)
-        if not self.leads_truly() and self.machine.applied_index < self._world.state.applied_index:
-            self.machine = StateMachine(self._world.state.store.copy())
+        """Catch up by installing a snapshot, without seeing the entries that it covers."""
+        assert isinstance(self._consensus.state.store, MemoryStore)
+        if not self.leads_truly() and self.machine.applied_index < self._consensus.state.applied_index:
+            self.machine = StateMachine(self._consensus.state.store.copy())
 
     def leads_truly(self) -> bool:
-        return self.leader == self.node_id and self.term == self._world.term
+        """Return whether this node is the leader of the latest term, and does not merely believe that it leads."""
+        return self.leader == self.node_id and self.term == self._consensus.term
 
     def follow(self, leader: int, term: int) -> None:
+        """Learn who leads in `term`. The outcome of this node's pending proposals becomes unknown."""
         if term > self.term:
             self.leader, self.term = leader, term
             self.leasing.update()
@@ -151,7 +174,7 @@ class Node:
     def apply_to(self, index: int) -> None:
         while self.machine.applied_index < index:
             at = self.machine.applied_index
-            term, kind, payload = self._world.log[at]
+            term, kind, payload = self._consensus.log[at]
             results = self.machine.apply(at + 1, term, groups(kind, payload))
             self.leasing.applied()
             for _, then in [each for each in self._waiting if each[0] == at + 1]:
@@ -159,35 +182,39 @@ class Node:
             self._waiting = [each for each in self._waiting if each[0] > at + 1]
 
     def tick(self) -> None:
-        world = self._world
-        if self.leads_truly() or (world.rng.random() < 0.3 and world.now >= self.deaf_until):
-            behind = len(world.log) - self.machine.applied_index
-            self.apply_to(len(world.log) - (world.rng.randrange(behind + 1) if behind else 0))
+        """Apply a random part of the new entries, which a follower does only now and then, and run
+        the lease manager.
+        """
+        consensus = self._consensus
+        if self.leads_truly() or (consensus.rng.random() < 0.3 and consensus.now >= self.deaf_until):
+            behind = len(consensus.log) - self.machine.applied_index
+            self.apply_to(len(consensus.log) - (consensus.rng.randrange(behind + 1) if behind else 0))
         self.leasing.tick()
         self.leasing.update()
         self.leasing.propose_due_work()
 
-    # `LeaseHost`.
+    # The lease manager calls the following methods.
 
     def send(self, peer: int, message: LeaseRequest | LeaseReply) -> None:
-        node = self._world.nodes[peer]
+        node = self._consensus.nodes[peer]
         if isinstance(message, LeaseRequest):
-            self._world.later(lambda: node.leasing.on_request(self.node_id, message))
+            self._consensus.later(lambda: node.leasing.on_request(self.node_id, message))
         else:
-            self._world.later(lambda: node.leasing.on_reply(message))
+            self._consensus.later(lambda: node.leasing.on_reply(message))
 
-    def submit_as_leader(self, kind: CommandKind, payload: bytes, then: Then) -> None:
-        """What a deposed leader proposes arrives at the new one and is committed there, as late as can be."""
+    def submit_as_leader(self, kind: CommandKind, payload: bytes, then: OnResult) -> None:
+        """Commit a command after a delay. That of a deposed leader takes up to 6 s, and lands in the new term."""
 
         def propose() -> None:
-            index = self._world.append(kind, payload)
+            index = self._consensus.append(kind, payload)
             if self.machine.applied_index < index:
                 self._waiting.append((index, then))
 
-        self._world.later(propose, 0.2 if self.leads_truly() else 6.0)
+        self._consensus.later(propose, 0.2 if self.leads_truly() else 6.0)
 
     def read_barrier(self, then: Callable[[], None]) -> None:
-        begun_at, term = len(self._world.log), self.term
+        """Run a heartbeat round. It completes, and calls `then`, only if this node really leads until its end."""
+        begun_at, term = len(self._consensus.log), self.term
 
         def end() -> None:
             if self.leads_truly() and self.term == term:
@@ -195,94 +222,109 @@ class Node:
                 then()
 
         if self.leads_truly():
-            self._world.later(end)
+            self._consensus.later(end)
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
+        """Take the answer to a keepalive as a client does, which counts the promised time from when it sent the
+        request.
+        """
         assert isinstance(waiter, tuple)
         lease, sent, was_revoked = waiter
-        self._world.answered[lease] = time_left.granted_ms
+        self._consensus.answered[lease] = time_left.granted_ms
         if time_left.granted_ms:
             assert not was_revoked, f"lease {lease} was revoked before its keepalive was sent"
-            safe = self._world.safe_until
+            safe = self._consensus.safe_until
             safe[lease] = max(safe[lease], sent + time_left.remaining_ms / 1000)
 
 
-def disturb(node: Node) -> None:
-    """A restart, or a node that falls behind and gets a snapshot."""
-    world = node._world
-    choice = world.rng.random()
+def disturb(node: SimulatedLeaseHost) -> None:
+    """Restart the node, or make it fall behind for a while and then catch up by a snapshot."""
+    consensus = node._consensus
+    choice = consensus.rng.random()
     if choice < 0.3:
         node.restart()
     else:
-        node.deaf_until = world.now + world.rng.choice((3.0, 12.0, 25.0))
-        world.under_way.append((node.deaf_until, node.install))
+        node.deaf_until = consensus.now + consensus.rng.choice((3.0, 12.0, 25.0))
+        consensus.under_way.append((node.deaf_until, node.install))
 
 
 def no_lease_ends_early_and_none_that_is_gone_is_renewed() -> None:
-    """L2 and L3: while leaders are deposed without knowing it."""
+    """Grant, renew and revoke leases at random for 90 s, while nodes restart, fall behind and are deposed.
+
+    `pass_tick` asserts that no lease expires early, and `resolve` that no revoked lease is renewed. These are the
+    invariants L2 and L3.
+    """
     for seed in range(12):
-        world = World(seed)
-        rng = world.rng
+        consensus = FakeConsensus(seed)
+        rng = consensus.rng
         kept: list[int] = []
         for step in range(900):
             choice = rng.random()
             if choice < 0.05:
-                lease = len(world.born) + 1
-                world.grant(lease, rng.choice(TTLS_S))
+                lease = len(consensus.granted_at) + 1
+                consensus.grant(lease, rng.choice(TTLS_S))
                 if rng.random() < 0.7:
                     kept.append(lease)
             elif choice < 0.06 and kept:
-                world.revoke(kept[0])
+                consensus.revoke(kept[0])
                 gone = kept.pop(0)
                 for node_id in NODES:
-                    world.keep_alive(node_id, gone)
+                    consensus.keep_alive(node_id, gone)
             elif choice < 0.08:
-                node = world.nodes[rng.choice(NODES)]
+                node = consensus.nodes[rng.choice(NODES)]
                 if not node.leads_truly():
                     disturb(node)
             elif choice < 0.095:
-                world.elect(rng.choice([each for each in NODES if not world.nodes[each].leads_truly()]))
+                consensus.elect(rng.choice([each for each in NODES if not consensus.nodes[each].leads_truly()]))
             if step % 5 == 0:
-                for lease in [each for each in kept if each not in world.ended]:
-                    # Every third is renewed late, so that it has been checkpointed.
-                    if lease % 3 or world.safe_until[lease] - world.now < 5:
-                        world.keep_alive(rng.choice(NODES), lease)
-            world.pass_tick()
-        assert len(world.ended) > 5
-        assert world.term > 5
+                for lease in [each for each in kept if each not in consensus.ended_at]:
+                    # Every third lease is renewed only in its last 5 s, so that a long one gets a checkpoint first.
+                    if lease % 3 or consensus.safe_until[lease] - consensus.now < 5:
+                        consensus.keep_alive(rng.choice(NODES), lease)
+            consensus.pass_tick()
+        # The run proves something only if leases have ended and leaders have changed.
+        assert len(consensus.ended_at) > 5
+        assert consensus.term > 5
 
 
 def leases_end_however_often_leaders_change() -> None:
-    """L4: nobody renews, and no leader stays for as long as the lease may live; some for moments only."""
-    long = ((13, 24), (7, 12), (31, 60), (20, 30))
-    short = ((4, 24), (3, 5), (1, 5), (1, 2), (0.8, 20), (2, 60), (25, 3600))
-    for seed, (every_s, ttl_s) in enumerate(long + short):
-        world = World(seed)
-        world.grant(1, ttl_s)
-        while 1 not in world.ended:
-            assert world.now - world.born[1] < 3 * ttl_s, f"still there after three times {ttl_s} s"
+    """A lease that nobody renews expires within three TTLs, although no leader stays for a whole TTL (invariant L4)."""
+    # Each pair is (seconds between elections, TTL). A long term lasts until the checkpoint at half the TTL is due.
+    long_terms = ((13, 24), (7, 12), (31, 60), (20, 30))
+    # Most of these terms end before that, so their leaders must write a checkpoint at once.
+    short_terms = ((4, 24), (3, 5), (1, 5), (1, 2), (0.8, 20), (2, 60), (25, 3600))
+    for seed, (every_s, ttl_s) in enumerate(long_terms + short_terms):
+        consensus = FakeConsensus(seed)
+        consensus.grant(1, ttl_s)
+        while 1 not in consensus.ended_at:
+            assert consensus.now - consensus.granted_at[1] < 3 * ttl_s, f"still there after three times {ttl_s} s"
             for _ in range(round(every_s / TICK_S)):
-                world.pass_tick()
-            world.elect(next(each for each in NODES if not world.nodes[each].leads_truly()))
+                consensus.pass_tick()
+            consensus.elect(next(each for each in NODES if not consensus.nodes[each].leads_truly()))
 
 
 def a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted() -> None:
-    """L5: also by a leader that has not applied the grant."""
+    """A keepalive right after the grant gets the full TTL, even if the leader has yet to apply the grant (invariant
+    L5).
+    """
     for seed in range(10):
-        world = World(seed)
+        consensus = FakeConsensus(seed)
         for lease in range(1, 40):
-            world.grant(lease, 60)
-            world.keep_alive(world.rng.choice(NODES), lease)
-            if world.rng.random() < 0.1:
-                world.elect(world.rng.choice([each for each in NODES if not world.nodes[each].leads_truly()]))
-            world.pass_tick()
+            consensus.grant(lease, 60)
+            consensus.keep_alive(consensus.rng.choice(NODES), lease)
+            if consensus.rng.random() < 0.1:
+                consensus.elect(
+                    consensus.rng.choice([each for each in NODES if not consensus.nodes[each].leads_truly()])
+                )
+            consensus.pass_tick()
+        # Within these 30 s every keepalive is answered, and no lease reaches its TTL of 60 s.
         for _ in range(300):
-            world.pass_tick()
-        assert world.answered == dict.fromkeys(range(1, 40), 60_000)
+            consensus.pass_tick()
+        assert consensus.answered == dict.fromkeys(range(1, 40), 60_000)
 
 
-def expiry_counts_in_any_term(patch: pytest.MonkeyPatch) -> None:
-    """What a deposed leader believes reaches its successor."""
+def an_expiry_of_an_earlier_term_is_applied(patch: pytest.MonkeyPatch) -> None:
+    """The state machine applies an expiry that a deposed leader has proposed in an earlier term."""
     original = Leases.expire
 
     def expire(self: Leases, overlay: Overlay, request: Any, entry_term: int) -> RefusalCode | None:
@@ -291,8 +333,8 @@ def expiry_counts_in_any_term(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leases, "expire", expire)
 
 
-def answers_without_a_round(patch: pytest.MonkeyPatch) -> None:
-    """A node that only believes that it leads acknowledges keepalives."""
+def keepalives_are_acknowledged_without_a_heartbeat_round(patch: pytest.MonkeyPatch) -> None:
+    """A node that believes that it leads acknowledges keepalives without confirming that by a heartbeat round."""
 
     def on_request(self: LeaseManager, sender: int, ask: LeaseRequest) -> None:
         if self._host.leader == self._host.node_id and ask.term == self._host.term:
@@ -301,94 +343,98 @@ def answers_without_a_round(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaseManager, "on_request", on_request)
 
 
-def tells_before_the_checkpoint_is_undone(patch: pytest.MonkeyPatch) -> None:
-    """A renewal that the next leader knows nothing of."""
+def a_renewal_leaves_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """The leader acknowledges a renewal but leaves the checkpoint, by which the next leader ends the lease early."""
     patch.setattr(Lessor, "checkpoint_to_clear", lambda self, lease: 0)
 
 
-def counts_from_before_it_won(patch: pytest.MonkeyPatch) -> None:
-    """A new leader that does not give leases their time anew."""
+def a_new_leader_counts_from_before_its_election(patch: pytest.MonkeyPatch) -> None:
+    """A new leader counts the TTLs from 1.5 s before its election, when its predecessor could still renew leases."""
     original = Lessor.promote
 
-    def lead(self: Lessor, term: int, leases: Mapping[int, LeaseRecord], sessions: Mapping[int, int]) -> None:
+    def promote(self: Lessor, term: int, leases: Mapping[int, LeaseRecord], sessions: Mapping[int, int]) -> None:
         original(self, term, leases, sessions)
         self._promoted_at -= 1.5
 
-    patch.setattr(Lessor, "promote", lead)
+    patch.setattr(Lessor, "promote", promote)
 
 
-def does_not_hear_of_revokes(patch: pytest.MonkeyPatch) -> None:
-    """A revoked lease is renewed."""
+def a_revoked_lease_keeps_its_timer(patch: pytest.MonkeyPatch) -> None:
+    """The leader keeps the timer of a revoked lease, and so goes on acknowledging keepalives for it."""
     original = Lessor.update_timers
 
-    def applied(self: Lessor, leases: list[LeaseEvent], sessions: list[SessionEvent]) -> None:
+    def update_timers(self: Lessor, leases: list[LeaseEvent], sessions: list[SessionEvent]) -> None:
         original(self, [each for each in leases if each[0] is not LeaseChange.REVOKED], sessions)
 
-    patch.setattr(Lessor, "update_timers", applied)
+    patch.setattr(Lessor, "update_timers", update_timers)
 
 
-def remembers_what_another_state_has_replaced(patch: pytest.MonkeyPatch) -> None:
-    """A checkpoint, undone and made anew while a node heard nothing, and which then gets a snapshot."""
+def checkpoint_times_survive_a_snapshot(patch: pytest.MonkeyPatch) -> None:
+    """After a snapshot, a node counts a lease's new checkpoint from the time at which it applied an older one."""
     patch.setattr(Lessor, "state_replaced", lambda self: None)
 
 
-def never_checkpoints(patch: pytest.MonkeyPatch) -> None:
-    """Each leader gives each lease its whole time."""
+def no_checkpoint_is_written(patch: pytest.MonkeyPatch) -> None:
+    """No leader writes a checkpoint, so each new leader gives each lease its full TTL."""
     patch.setattr(Lessor, "_take_checkpoints", lambda self, now, due: None)
 
 
-def does_not_look_at_checkpoints(patch: pytest.MonkeyPatch) -> None:
-    """Checkpoints are written, and nobody reads them."""
+def a_new_leader_ignores_checkpoints(patch: pytest.MonkeyPatch) -> None:
+    """Leaders write checkpoints, but a new leader ignores them and gives each lease its full TTL."""
     original = Lessor._start_timer
 
-    def begin(self: Lessor, lease: int, record: LeaseRecord, since: float, hurry_from: float | None) -> Any:
+    def start_timer(self: Lessor, lease: int, record: LeaseRecord, since: float, hurry_from: float | None) -> Any:
         return original(self, lease, LeaseRecord(record.ttl_ms, 0), self._clock(), hurry_from=hurry_from)
 
-    patch.setattr(Lessor, "_start_timer", begin)
+    patch.setattr(Lessor, "_start_timer", start_timer)
 
 
-def waits_with_checkpoints_whoever_led_before(patch: pytest.MonkeyPatch) -> None:
-    """Then there are none while no leader stays for long."""
+def a_leader_does_not_checkpoint_early_after_a_short_term(patch: pytest.MonkeyPatch) -> None:
+    """A new leader waits half a TTL before it writes a checkpoint, so a series of shorter terms writes none."""
     original = Lessor._start_timer
 
-    def begin(self: Lessor, lease: int, record: LeaseRecord, since: float, hurry_from: float | None) -> Any:
+    def start_timer(self: Lessor, lease: int, record: LeaseRecord, since: float, hurry_from: float | None) -> Any:
         return original(self, lease, record, since, hurry_from=None)
 
-    patch.setattr(Lessor, "_start_timer", begin)
+    patch.setattr(Lessor, "_start_timer", start_timer)
 
 
-def time_does_not_run_while_others_lead(patch: pytest.MonkeyPatch) -> None:
-    """Each leader begins with what the last checkpoint has left, and none stays until the next."""
+def a_checkpoint_counts_from_the_election(patch: pytest.MonkeyPatch) -> None:
+    """A new leader counts a checkpoint's time from its own election, so the time since the
+    checkpoint is not deducted.
+    """
     patch.setattr(Lessor, "note_applied", lambda self, term, events, leases: setattr(self, "_previous_term_s", 0.0))
 
 
-def remembers_checkpoints_that_were_undone(patch: pytest.MonkeyPatch) -> None:
-    """The time of a lease runs on from a checkpoint of long ago."""
+def the_time_of_the_first_checkpoint_is_kept(patch: pytest.MonkeyPatch) -> None:
+    """A node counts every checkpoint of a lease from the time at which it applied the first, even
+    if that was cleared.
+    """
     original = Lessor.note_applied
 
-    def heard(self: Lessor, term: int, events: list[LeaseEvent], leases: Mapping[int, LeaseRecord]) -> None:
+    def note_applied(self: Lessor, term: int, events: list[LeaseEvent], leases: Mapping[int, LeaseRecord]) -> None:
         before = dict(self._checkpoint_applied_at)
         original(self, term, events, leases)
         self._checkpoint_applied_at = self._checkpoint_applied_at | before
 
-    patch.setattr(Lessor, "note_applied", heard)
+    patch.setattr(Lessor, "note_applied", note_applied)
 
 
-def forgets_checkpoints_with_each_leader(patch: pytest.MonkeyPatch) -> None:
-    """The first fix in etcd for leases that never end, which held for one change of leader only."""
+def every_second_leader_ignores_checkpoints(patch: pytest.MonkeyPatch) -> None:
+    """Every second leader ignores the checkpoints. Likewise, etcd's first fix lasted for only one change of leader."""
     original = Lessor.promote
 
-    def lead(self: Lessor, term: int, leases: Mapping[int, LeaseRecord], sessions: Mapping[int, int]) -> None:
+    def promote(self: Lessor, term: int, leases: Mapping[int, LeaseRecord], sessions: Mapping[int, int]) -> None:
         fresh = {
             lease: LeaseRecord(each.ttl_ms, 0 if term % 2 else each.remaining_ms) for lease, each in leases.items()
         }
         original(self, term, fresh, sessions)
 
-    patch.setattr(Lessor, "promote", lead)
+    patch.setattr(Lessor, "promote", promote)
 
 
-def knows_only_what_it_has_applied(patch: pytest.MonkeyPatch) -> None:
-    """The leader says of what it has not applied that it is not there."""
+def an_unapplied_grant_is_denied(patch: pytest.MonkeyPatch) -> None:
+    """The leader answers before its read barrier completes, so it denies a lease whose grant it has not applied yet."""
 
     def on_request(self: LeaseManager, sender: int, ask: LeaseRequest) -> None:
         if self._host.leader == self._host.node_id and ask.term == self._host.term:
@@ -399,6 +445,7 @@ def knows_only_what_it_has_applied(patch: pytest.MonkeyPatch) -> None:
 
 
 def leases_that_are_gone_are_renewed(patch: pytest.MonkeyPatch) -> None:
+    """The leader acknowledges a keepalive for a lease that does not exist."""
     original = Lessor.renew
 
     def renew(self: Lessor, lease: int) -> LeaseTimeLeft:
@@ -409,6 +456,7 @@ def leases_that_are_gone_are_renewed(patch: pytest.MonkeyPatch) -> None:
 
 
 def nothing_expires(patch: pytest.MonkeyPatch) -> None:
+    """The leader never proposes an expiry or a checkpoint."""
     patch.setattr(LeaseManager, "propose_due_work", lambda self: None)
 
 
@@ -420,18 +468,18 @@ CHECKS = [
 MUTANTS = [
     (leases_that_are_gone_are_renewed, no_lease_ends_early_and_none_that_is_gone_is_renewed),
     (nothing_expires, leases_end_however_often_leaders_change),
-    (expiry_counts_in_any_term, no_lease_ends_early_and_none_that_is_gone_is_renewed),
-    (answers_without_a_round, no_lease_ends_early_and_none_that_is_gone_is_renewed),
-    (tells_before_the_checkpoint_is_undone, no_lease_ends_early_and_none_that_is_gone_is_renewed),
-    (counts_from_before_it_won, no_lease_ends_early_and_none_that_is_gone_is_renewed),
-    (does_not_hear_of_revokes, no_lease_ends_early_and_none_that_is_gone_is_renewed),
-    (remembers_what_another_state_has_replaced, no_lease_ends_early_and_none_that_is_gone_is_renewed),
-    (remembers_checkpoints_that_were_undone, no_lease_ends_early_and_none_that_is_gone_is_renewed),
-    (waits_with_checkpoints_whoever_led_before, leases_end_however_often_leaders_change),
-    (time_does_not_run_while_others_lead, leases_end_however_often_leaders_change),
-    (never_checkpoints, leases_end_however_often_leaders_change),
-    (does_not_look_at_checkpoints, leases_end_however_often_leaders_change),
-    (forgets_checkpoints_with_each_leader, leases_end_however_often_leaders_change),
-    (knows_only_what_it_has_applied, a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted),
+    (an_expiry_of_an_earlier_term_is_applied, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (keepalives_are_acknowledged_without_a_heartbeat_round, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (a_renewal_leaves_the_checkpoint, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (a_new_leader_counts_from_before_its_election, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (a_revoked_lease_keeps_its_timer, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (checkpoint_times_survive_a_snapshot, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (the_time_of_the_first_checkpoint_is_kept, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (a_leader_does_not_checkpoint_early_after_a_short_term, leases_end_however_often_leaders_change),
+    (a_checkpoint_counts_from_the_election, leases_end_however_often_leaders_change),
+    (no_checkpoint_is_written, leases_end_however_often_leaders_change),
+    (a_new_leader_ignores_checkpoints, leases_end_however_often_leaders_change),
+    (every_second_leader_ignores_checkpoints, leases_end_however_often_leaders_change),
+    (an_unapplied_grant_is_denied, a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted),
 ]
 test_sound, test_mutant_is_found = mutation_tests(CHECKS, MUTANTS)

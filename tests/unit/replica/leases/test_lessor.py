@@ -1,4 +1,21 @@
-"""The lessor: nothing ends early, nothing lives much too long, and what it costs."""
+"""`Lessor`, the leader's timers for leases and sessions: nothing expires early or much too late, at a bounded cost.
+
+The lessor is real. The fixture `bench` fakes its clock and the replicated state. The numbers follow from these rules:
+
+A lease expires after its TTL plus a *grace* of 0.5 s or 2% of the TTL, whichever is longer. A session's grace is 30 s.
+Nothing expires in the first 0.5 s of a leadership, or for 0.5 s after a pause of more than 0.5 s between two polls.
+Expiries and checkpoints are each limited to 1,000 a second, in bursts of at most 200.
+
+A new leader gives each lease its full TTL, unless the lease has a *checkpoint*: a log entry that records the time left.
+The leader writes one after half a TTL without a renewal, and rewrites it after half of the remaining time, but not
+within 5 s (or a quarter of a short TTL). If the previous term lasted less than half the TTL, the new leader *hurries*:
+it writes a checkpoint at once, and rewrites an inherited one at intervals that start at 0.2 s.
+
+A *timer* is a lease that was granted as never renewed. Its first checkpoint is written at once, and the next ones after
+each 1% of its TTL, but at least 5 s apart. Rewrites may come a quarter of that interval early, to share an entry.
+
+`LeaseTimeLeft` is (lease, remaining ms, TTL in ms). `LeaseRecord` is (TTL in ms, ms left in the checkpoint or 0).
+"""
 
 from __future__ import annotations
 
@@ -15,24 +32,29 @@ from raftkv.state.leases import LeaseChange, LeaseRecord
 from raftkv.state.sessions import SessionChange
 
 GONE = LeaseTimeLeft(1, 0, 0)
+"""The answer about lease 1 if it does not exist."""
 
 
 class Bench:
-    """A lessor, its clock, and the state it looks at."""
+    """A real lessor with a fake clock, and with dictionaries in place of the state machine's leases and sessions."""
 
     def __init__(self) -> None:
         self.now = 5_000.0
         self.leases: dict[int, LeaseRecord] = {}
+        # The TTL of each session in milliseconds, and the number of keys that are attached to each lease.
         self.sessions: dict[int, int] = {}
         self.keys: dict[int, int] = {}
         self.lessor = Lessor(lambda: self.now)
-        self.now += 2_000.0  # nobody has led for so short a time
+        # The term before the test's first one has lasted long, so the first leader does not hurry.
+        self.now += 2_000.0
 
     def lead(self, term: int = 1) -> None:
+        """Apply the first entry of `term` as its leader."""
         self.lessor.note_applied(term, [], self.leases)
         self.lessor.promote(term, self.leases, self.sessions)
 
     def follow(self, term: int) -> None:
+        """Apply the first entry of `term` as a follower."""
         self.lessor.note_applied(term, [], self.leases)
         self.lessor.demote()
 
@@ -48,10 +70,11 @@ class Bench:
         self.lessor.update_timers([(LeaseChange.EXPIRED, lease)], [])
 
     def work(self) -> DueProposals:
+        """Poll the lessor once, and return what it wants to propose. Nothing is applied."""
         return self.lessor.take_due(lambda lease: self.keys.get(lease, 0))
 
     def pass_time(self, seconds: float, step_s: float = 0.1) -> DueProposals:
-        """Let time pass as a node does, and gather what comes of it; what expires is applied at once."""
+        """Poll the lessor every `step_s` seconds, apply its proposals at once, and return all of them."""
         total = DueProposals()
         end = self.now + seconds
         while self.now < end - 1e-9:
@@ -81,7 +104,8 @@ def test_a_lease_lives_its_time_and_the_grace_and_not_much_longer(bench: Bench) 
     bench.work()
     bench.grant(1, 5)
     assert bench.pass_time(5.4).expired_leases == []
-    assert bench.lessor.time_left(1) == LeaseTimeLeft(1, 0, 5000), "in its grace: no time left, but there"
+    # During the grace of 0.5 s the lease has no time left, but it still exists.
+    assert bench.lessor.time_left(1) == LeaseTimeLeft(1, 0, 5000)
     assert bench.pass_time(0.4).expired_leases == [1]
 
 
@@ -97,6 +121,7 @@ def test_renewing_gives_the_whole_time_again(bench: Bench) -> None:
 
 
 def test_looking_does_not_renew_and_shows_no_grace(bench: Bench) -> None:
+    """`time_left` counts down from the TTL without the grace, and the lease still expires 5.5 s after its grant."""
     bench.lead()
     bench.grant(1, 5)
     assert bench.lessor.time_left(1) == LeaseTimeLeft(1, 5000, 5000)
@@ -107,29 +132,32 @@ def test_looking_does_not_renew_and_shows_no_grace(bench: Bench) -> None:
 
 
 def test_once_proposed_it_counts_as_gone(bench: Bench) -> None:
+    """Once its expiry is proposed, a lease cannot be renewed. A failed proposal is repeated after one second."""
     bench.lead()
     bench.work()
     bench.grant(1, 5)
     bench.now += 6
-    bench.work()  # the first look after a pause only listens
+    # The jump of 6 s looks like a pause of the process, so this poll only starts the wait for unread keepalives.
+    bench.work()
     bench.now += 0.6
     assert bench.work().expired_leases == [1]
     assert bench.lessor.renew(1) == GONE
     assert bench.lessor.time_left(1) == GONE
-    assert bench.work().expired_leases == [], "proposed once"
+    assert bench.work().expired_leases == [], "the expiry is proposed only once"
     bench.lessor.expiry_failed([1], [])
-    assert bench.lessor.renew(1) == GONE, "the proposal may come through yet"
+    assert bench.lessor.renew(1) == GONE, "the first proposal may still be committed"
     assert bench.pass_time(0.9).expired_leases == []
-    assert bench.pass_time(0.2).expired_leases == [1], "again, when it came to nothing"
+    assert bench.pass_time(0.2).expired_leases == [1]
 
 
 def test_one_past_its_deadline_is_renewed_while_it_is_not_proposed(bench: Bench) -> None:
+    """The leader is paused for 60 s. A keepalive that has waited in a socket meanwhile still renews the lease."""
     bench.lead()
     bench.work()
     bench.grant(1, 5)
-    bench.now += 60  # the process was paused
+    bench.now += 60
     assert bench.work().expired_leases == []
-    assert bench.lessor.renew(1) == LeaseTimeLeft(1, 5000, 5000), "its keepalive waited in a socket"
+    assert bench.lessor.renew(1) == LeaseTimeLeft(1, 5000, 5000)
     assert bench.pass_time(5.4).expired_leases == []
     assert bench.pass_time(0.2).expired_leases == [1]
 
@@ -144,7 +172,7 @@ def test_the_same_id_granted_anew_begins_anew(bench: Bench) -> None:
     bench.grant(1, 8)
     assert bench.pass_time(8.4).expired_leases == []
     assert bench.pass_time(0.2).expired_leases == [1]
-    # Both in one turn: the events come when the state has gone through both.
+    # The events of a batch of entries arrive together, when the state already shows the outcome of the last one.
     bench.leases[2] = LeaseRecord(3000, 0)
     bench.lessor.update_timers([(LeaseChange.GRANTED, 2), (LeaseChange.REVOKED, 2), (LeaseChange.GRANTED, 2)], [])
     assert bench.lessor.time_left(2) == LeaseTimeLeft(2, 3000, 3000)
@@ -154,7 +182,8 @@ def test_the_same_id_granted_anew_begins_anew(bench: Bench) -> None:
 
 def test_a_new_leader_gives_everybody_the_whole_time_from_when_it_has_won(bench: Bench) -> None:
     bench.leases[1] = LeaseRecord(5000, 0)
-    bench.leases[2] = LeaseRecord(20_000, 7_000)  # as the last leader noted
+    # The previous leader has left a checkpoint that gives lease 2 another 7 s.
+    bench.leases[2] = LeaseRecord(20_000, 7_000)
     bench.lead(term=7)
     assert bench.lessor.term == 7
     assert bench.lessor.time_left(2).remaining_ms == 7000
@@ -165,6 +194,7 @@ def test_a_new_leader_gives_everybody_the_whole_time_from_when_it_has_won(bench:
 
 
 def test_who_does_not_lead_knows_nothing(bench: Bench) -> None:
+    """Before its promotion and after its demotion, a lessor renews nothing, proposes nothing and starts no timer."""
     bench.leases[1] = LeaseRecord(5000, 0)
     assert bench.lessor.renew(1) == GONE
     bench.lead()
@@ -178,6 +208,7 @@ def test_who_does_not_lead_knows_nothing(bench: Bench) -> None:
 
 
 def test_leases_that_nobody_renews_are_checkpointed_and_a_row_of_leaders_ends_them(bench: Bench) -> None:
+    """Each leader stays for 31 s, which is less than the TTL. The lease still ends within three TTLs, and not early."""
     bench.grant(1, 60)
     born = bench.now
     for term in range(1, 100):
@@ -189,6 +220,7 @@ def test_leases_that_nobody_renews_are_checkpointed_and_a_row_of_leaders_ends_th
 
 
 def test_what_is_checkpointed(bench: Bench) -> None:
+    """For 30 s, only lease 3 is renewed. Lease 1 then has a checkpoint, lease 3 has none, and lease 2 has expired."""
     bench.lead()
     bench.grant(1, 60)
     bench.grant(2, 9)
@@ -201,25 +233,29 @@ def test_what_is_checkpointed(bench: Bench) -> None:
     assert bench.lessor.checkpoint_to_clear(1)
     assert not bench.lessor.checkpoint_to_clear(3)
     assert 2 not in bench.leases
+    # The checkpoint is rewritten each time that half of the remainder has passed, but at least 5 s apart.
     checkpoints = bench.pass_time(29).checkpoints
     assert [left_ms // 1000 for lease, left_ms in checkpoints if lease == 1] == [14, 7, 2]
 
 
 def test_a_renewal_must_undo_the_checkpoint_first(bench: Bench) -> None:
+    """`checkpoint_to_clear` gives the number of a lease's checkpoint until exactly that checkpoint has been cleared."""
     bench.lead()
     bench.grant(1, 60)
     bench.pass_time(31)
     assert bench.lessor.renew(1) == LeaseTimeLeft(1, 60_000, 60_000)
     first = bench.lessor.checkpoint_to_clear(1)
     assert first
-    bench.pass_time(31)  # while the undoing is under way, another one is proposed behind it
+    # Before the first checkpoint is reported as cleared, the lease gets a second one, which must not count as cleared.
+    bench.pass_time(31)
     bench.lessor.checkpoints_cleared({1: first})
     second = bench.lessor.checkpoint_to_clear(1)
     assert second
     assert second != first
+    # The unknown lease 99 is ignored.
     bench.lessor.checkpoints_cleared({1: second, 99: 4})
     assert not bench.lessor.checkpoint_to_clear(1)
-    # And a new leader finds the checkpoint in the state.
+    # A new leader must also clear a checkpoint that it finds in the state.
     bench.leases[1] = LeaseRecord(60_000, 20_000)
     bench.lead(term=2)
     bench.lessor.renew(1)
@@ -235,10 +271,12 @@ def test_many_that_end_at_once_end_at_a_bounded_rate(bench: Bench) -> None:
     counts = [len(bench.pass_time(0.1).expired_leases) for _ in range(40)]
     assert sum(counts) == 3_000
     assert max(counts) <= module.EXPIRIES_PER_SECOND * module.BURST_S
+    # The first two seconds allow 2,000 expiries and one burst, so not all 3,000.
     assert sum(counts[:20]) <= 2_300
 
 
 def test_leases_with_many_keys_end_one_by_one(bench: Bench) -> None:
+    """A proposal is full once its leases hold 1,000 keys, so each poll expires only one of these leases."""
     bench.lead()
     bench.work()
     for lease in range(1, 11):
@@ -251,6 +289,7 @@ def test_leases_with_many_keys_end_one_by_one(bench: Bench) -> None:
 
 
 def test_checkpoints_keep_to_their_rate(bench: Bench) -> None:
+    """5,000 checkpoints become due after 50 s. Two seconds and one burst allow 2,200, and the rest follow."""
     bench.lead()
     for lease in range(1, 5_001):
         bench.grant(lease, 100)
@@ -260,11 +299,15 @@ def test_checkpoints_keep_to_their_rate(bench: Bench) -> None:
 
 
 def test_a_checkpoint_runs_on_every_node_whoever_leads(bench: Bench) -> None:
+    """The time of a checkpoint runs down while the node follows too, so 19 changes of leader do not
+    extend the lease.
+    """
     bench.leases[1] = LeaseRecord(60_000, 0)
     bench.lead()
     ((lease, left_ms),) = bench.pass_time(31).checkpoints
     assert (lease, left_ms) == (1, pytest.approx(29_950, abs=100))
-    for term in range(2, 20):  # none stays for long enough to say it once more
+    # These 18 rounds take 25.2 s of the 30 s that are left.
+    for term in range(2, 20):
         bench.follow(term)
         assert bench.pass_time(1).expired_leases == []
         bench.lead(term)
@@ -277,14 +320,16 @@ def test_a_new_leader_checkpoints_at_once_what_the_one_before_had_no_time_for(be
     bench.leases[1] = LeaseRecord(60_000, 0)
     bench.lead(1)
     bench.pass_time(29)
+    # Term 1 has lasted less than half the TTL, so the next leader hurries.
     bench.lead(2)
     assert [lease for lease, _ in bench.pass_time(0.5).checkpoints] == [1]
     bench.leases[2] = LeaseRecord(60_000, 0)
     bench.pass_time(40)
+    # Term 2 has lasted more than half the TTL, so leases 2 and 3 get no checkpoint before their own half is over.
     bench.lead(3)
     bench.leases[3] = LeaseRecord(60_000, 0)
     bench.lessor.update_timers([(LeaseChange.GRANTED, 3)], [])
-    assert [lease for lease, _ in bench.pass_time(25).checkpoints if lease != 1] == [], "there had been time"
+    assert [lease for lease, _ in bench.pass_time(25).checkpoints if lease != 1] == []
 
 
 @pytest.mark.parametrize("leaderless_ttls", [0, 1])
@@ -292,14 +337,20 @@ def test_a_new_leader_checkpoints_at_once_what_the_one_before_had_no_time_for(be
 def test_restarts_neither_keep_a_lease_alive_nor_end_it_early(
     bench: Bench, ttl_s: int, lead_s: float, leaderless_ttls: int
 ) -> None:
+    """The leader restarts after every `lead_s` seconds, and is then down for `leaderless_ttls` times the TTL.
+
+    Counting only the time with a leader, the lease lasts at least one TTL and less than three.
+    """
     bench.lead(1)
     bench.grant(1, ttl_s)
-    led_s, term = 0.0, 1
+    led_s = 0.0
+    term = 1
     while not bench.pass_time(0.1).expired_leases:
         led_s += 0.1
         assert led_s < 3 * ttl_s
         if led_s >= term * lead_s:
-            bench.lessor = Lessor(lambda: bench.now)  # a new process knows only the log
+            # The new process knows only the replicated state.
+            bench.lessor = Lessor(lambda: bench.now)
             bench.follow(term)
             bench.lessor.note_leader(0)
             bench.now += leaderless_ttls * ttl_s
@@ -313,6 +364,10 @@ def test_restarts_neither_keep_a_lease_alive_nor_end_it_early(
 def test_a_restart_delays_a_lease_that_is_never_renewed_by_at_most_a_hundredth(
     bench: Bench, elapsed: float, restarts: int
 ) -> None:
+    """During the fraction `elapsed` of a timer's TTL, the leader restarts `restarts` times, or is just elected again.
+
+    A restart loses the time since the last checkpoint, which is at most 1% of the TTL.
+    """
     ttl_s = 1_000
     bench.lead(1)
     bench.grant(1, ttl_s, never_renewed=True)
@@ -322,12 +377,13 @@ def test_a_restart_delays_a_lease_that_is_never_renewed_by_at_most_a_hundredth(
         if restarts:
             bench.lessor = Lessor(lambda: bench.now)
         bench.lead(term)
+    # With its grace of 2%, the lease lasts for 1.02 TTLs.
     assert not bench.pass_time(granted_at + 1.019 * ttl_s - bench.now, step_s=0.4).expired_leases
     assert bench.pass_time(2 + restarts * 0.01 * ttl_s, step_s=0.4).expired_leases == [1]
 
 
 def test_a_new_leader_records_a_lease_that_is_never_renewed_if_the_one_before_did_not(bench: Bench) -> None:
-    """An older version ignores the mark."""
+    """A leader of an older version writes no checkpoint for the timer 1. Its successor does, but not for lease 2."""
     bench.follow(1)
     bench.grant(1, 100, never_renewed=True)
     bench.grant(2, 100)
@@ -339,9 +395,11 @@ def test_a_new_leader_records_a_lease_that_is_never_renewed_if_the_one_before_di
 def test_a_renewal_makes_a_lease_that_is_never_renewed_an_ordinary_one(bench: Bench) -> None:
     bench.lead()
     bench.grant(1, 1_000, never_renewed=True)
+    # A timer gets a checkpoint at once, and then one every 10 s.
     assert len(bench.pass_time(95, step_s=0.4).checkpoints) == 10
     bench.lessor.renew(1)
     assert bench.lessor.checkpoint_to_clear(1)
+    # An ordinary lease gets its first checkpoint after half its TTL.
     assert not bench.pass_time(499, step_s=0.4).checkpoints
     assert len(bench.pass_time(100, step_s=0.4).checkpoints) == 1
 
@@ -349,7 +407,10 @@ def test_a_renewal_makes_a_lease_that_is_never_renewed_an_ordinary_one(bench: Be
 def test_the_checkpoints_of_many_timers_do_not_hold_up_the_first_of_another_lease(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a checkpoint, each new leader would give an abandoned lock its whole TTL again."""
+    """1,000 timers need more rewrites than the limit of 10 a second allows, but first checkpoints go ahead of them.
+
+    Without a checkpoint, each new leader would give an abandoned lock its whole TTL again.
+    """
     monkeypatch.setattr(module, "CHECKPOINTS_PER_SECOND", 10)
     bench.lessor = Lessor(lambda: bench.now)
     bench.lead()
@@ -365,11 +426,19 @@ def test_the_checkpoints_of_many_timers_do_not_hold_up_the_first_of_another_leas
 def rewrite_timers(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, count: int, ttls_s: tuple[int, int]
 ) -> tuple[list[int], float]:
-    """Run timers at a limit of 100 a second. Return the sizes of a minute's entries, and the worst lateness."""
+    """Run `count` timers for 100 s, with random TTLs in the range `ttls_s` and a limit of 100 checkpoints a second.
+
+    The timers are granted during the first 20 s, and the last 60 s are measured. Return the number of checkpoints in
+    each entry of that minute, and the longest time for which a checkpoint was overdue.
+    """
     monkeypatch.setattr(module, "CHECKPOINTS_PER_SECOND", 100)
-    bench.lessor, rng = Lessor(lambda: bench.now), random.Random(1)
+    bench.lessor = Lessor(lambda: bench.now)
+    rng = random.Random(1)
     bench.lead()
-    ends_at, due_at, sizes, late_s = {}, {}, [], 0.0
+    ends_at = {}
+    due_at = {}
+    sizes = []
+    late_s = 0.0
     for step in range(1_000):
         for lease in range(1 + step, count + 1, 200) if step < 200 else ():
             bench.grant(lease, ttl_s := rng.randint(*ttls_s), never_renewed=True)
@@ -379,6 +448,7 @@ def rewrite_timers(
             sizes += [len(checkpoints)] if checkpoints else []
             late_s = max(late_s, bench.now - min(due_at.values()))
         for lease, left_ms in checkpoints:
+            # Every checkpoint records the true time left. The next is due after 1% of the TTL, but at least 5 s.
             assert abs(bench.now + left_ms / 1000 - ends_at[lease]) < 0.002
             due_at[lease] = bench.now + max(5, bench.leases[lease].ttl_ms / 100_000)
     return sizes, late_s
@@ -391,16 +461,24 @@ def rewrite_timers(
 def test_timers_share_few_entries_and_no_checkpoint_is_late(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, count: int, ttls_s: tuple[int, int], entries_max: int
 ) -> None:
+    """300 timers need at most `entries_max` entries a minute, where one for each poll would be 600."""
     sizes, late_s = rewrite_timers(bench, monkeypatch, count, ttls_s)
     assert len(sizes) <= entries_max
+    # Writing early to share an entry costs at most a quarter more checkpoints than the intervals demand.
     assert sum(sizes) <= 1.25 * sum(60 / max(5, record.ttl_ms / 100_000) for record in bench.leases.values())
-    assert late_s <= 0.101, "one call of take_due"
+    # A checkpoint waits only for the next poll, and polls are 0.1 s apart.
+    assert late_s <= 0.101
 
 
 @pytest.mark.parametrize(("count", "late_max_s"), [(700, 0.5), (1_500, 9)], ids=["at the limit", "twice the limit"])
 def test_many_timers_take_turns_in_one_entry_a_second(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, count: int, late_max_s: float
 ) -> None:
+    """Each timer needs a checkpoint about every 7.5 s, so 700 timers reach the limit of 100 a second.
+
+    The leader then writes one full entry a second. Twice as many timers take 15 s for a turn, so those with the
+    shortest interval of 6 s are up to 9 s late.
+    """
     sizes, late_s = rewrite_timers(bench, monkeypatch, count, (600, 900))
     assert set(sizes) == {100}
     assert 59 <= len(sizes) <= 61
@@ -408,6 +486,10 @@ def test_many_timers_take_turns_in_one_entry_a_second(
 
 
 def test_a_batch_leaves_out_leases_that_are_renewed_revoked_or_past_their_time(bench: Bench) -> None:
+    """Five timers are overdue for a rewrite, but only timer 5 gets one.
+
+    Timer 1 was renewed, a keepalive for 2 is under way, 3 is gone, and the TTL of 4 has run out.
+    """
     bench.lead()
     for lease, ttl_s in enumerate((600, 600, 600, 30, 600), start=1):
         bench.grant(lease, ttl_s, never_renewed=True)
@@ -421,6 +503,7 @@ def test_a_batch_leaves_out_leases_that_are_renewed_revoked_or_past_their_time(b
 
 
 def test_a_renewal_ends_the_hurry(bench: Bench) -> None:
+    """After a short term, the leader rewrites an inherited checkpoint often. After a renewal, it waits half a TTL."""
     bench.leases[1] = LeaseRecord(60_000, 50_000)
     bench.follow(1)
     bench.lead(2)
@@ -430,10 +513,11 @@ def test_a_renewal_ends_the_hurry(bench: Bench) -> None:
 
 
 def test_nothing_expires_before_keepalives_that_found_no_leader_are_heard(bench: Bench) -> None:
+    """A lease runs out during 60 s without a leader. The new leader waits 0.5 s, in which a keepalive saves it."""
     bench.leases[1] = LeaseRecord(5_000, 1_000)
     bench.follow(1)
     bench.lessor.note_applied(1, [(LeaseChange.CHECKPOINTED, 1)], bench.leases)
-    bench.now += 60  # without a leader
+    bench.now += 60
     bench.lead(2)
     assert bench.pass_time(0.4).expired_leases == []
     assert bench.lessor.renew(1).granted_ms == 5_000
@@ -442,13 +526,13 @@ def test_nothing_expires_before_keepalives_that_found_no_leader_are_heard(bench:
 
 @pytest.mark.full
 def test_a_hundred_thousand_leases_that_are_kept_alive_cost_no_checkpoints(bench: Bench) -> None:
-    """But for those of a time in which leaders follow one another fast; and these end with it."""
+    """Only the leader after the short term 2 writes checkpoints, at the limited rate, until each lease is renewed."""
     count = 100_000
     for lease in range(1, count + 1):
         bench.leases[lease] = LeaseRecord(60_000, 0)
 
     def keep_alive(seconds: int) -> int:
-        """Each is renewed every twenty seconds."""
+        """Renew each lease every 20 s, and return the number of checkpoints that were proposed meanwhile."""
         checkpoints = 0
         for tenth in range(seconds * 10):
             bench.now += 0.1
@@ -471,6 +555,7 @@ def test_a_hundred_thousand_leases_that_are_kept_alive_cost_no_checkpoints(bench
 
 
 def test_sessions_end_when_they_are_not_used(bench: Bench) -> None:
+    """Sessions with a TTL of 60 s live while they are used, whether the leader has inherited or opened them."""
     bench.sessions[1] = 60_000
     bench.lead()
     bench.sessions[2] = 60_000
@@ -480,11 +565,13 @@ def test_sessions_end_when_they_are_not_used(bench: Bench) -> None:
         bench.lessor.update_timers([], [(SessionChange.USED, 1), (SessionChange.USED, 2), (SessionChange.USED, 2)])
     assert bench.pass_time(60 + module.SESSION_GRACE_S - 2, 1.0).expired_sessions == []
     assert sorted(bench.pass_time(4, 1.0).expired_sessions) == [1, 2]
-    bench.lessor.update_timers([], [(SessionChange.USED, 1)])  # too late, and refused by the state
+    # A call that comes after the expiry does not start the session's timer again.
+    bench.lessor.update_timers([], [(SessionChange.USED, 1)])
     assert bench.pass_time(200, 1.0).expired_sessions == []
 
 
 def test_a_session_that_was_not_ended_is_ended_later(bench: Bench) -> None:
+    """If the proposal to expire a session fails, it is repeated after one second."""
     bench.sessions[1] = 10_000
     bench.lead()
     while not (ended := bench.work().expired_sessions):
@@ -498,6 +585,7 @@ def test_a_session_that_was_not_ended_is_ended_later(bench: Bench) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_no_lease_ends_before_the_time_last_granted(seed: int) -> None:
+    """Amid random grants, renewals, elections and pauses, no lease expires within a TTL of its last renewal."""
     rng = random.Random(seed)
     bench = Bench()
     bench.lead()
@@ -512,7 +600,8 @@ def test_no_lease_ends_before_the_time_last_granted(seed: int) -> None:
         elif choice < 0.35:
             if bench.lessor.renew(lease).granted_ms:
                 mark = bench.lessor.checkpoint_to_clear(lease)
-                if mark:  # the node undoes the checkpoint before it tells
+                # As a node does, clear the checkpoint before the renewal counts as acknowledged.
+                if mark:
                     bench.leases[lease] = LeaseRecord(bench.leases[lease].ttl_ms, 0)
                     bench.lessor.note_applied(term, [(LeaseChange.CHECKPOINTED, lease)], bench.leases)
                     bench.lessor.checkpoints_cleared({lease: mark})
@@ -532,7 +621,7 @@ def test_no_lease_ends_before_the_time_last_granted(seed: int) -> None:
 
 
 def calls_of(function: Callable[[], object]) -> int:
-    """How many functions a call enters, built-in ones too: its cost, which no busy machine changes."""
+    """Return how many functions a call enters, including built-in ones. This cost is the same on a busy machine."""
     count = 0
 
     def on_event(frame: FrameType, event: str, argument: object) -> None:
@@ -551,20 +640,24 @@ def calls_of(function: Callable[[], object]) -> int:
 def test_a_hundred_thousand_leases_cost_little(bench: Bench) -> None:
     for lease in range(1, 100_001):
         bench.leases[lease] = LeaseRecord(60_000, 0)
-    assert calls_of(bench.lead) < 100, "taking over must not hold up heartbeats"
+    # The bounds count function calls. A long call would delay the leader's heartbeats.
+    assert calls_of(bench.lead) < 100
     rng = random.Random(1)
     worked = []
-    for _ in range(600):  # a minute
+    # For one minute, each lease is renewed three times on average.
+    for _ in range(600):
         bench.now += 0.1
         worked.append(calls_of(bench.work))
-        for _ in range(500):  # each three times a minute
+        for _ in range(500):
             bench.lessor.renew(rng.randrange(1, 100_001))
     assert calls_of(lambda: bench.lessor.renew(1)) < 50
-    assert max(worked) < 100_000, "heartbeats wait for it"
-    assert sum(worked) < 40 * 100_000, "a lease is looked at a few times a minute, and not each time"
+    assert max(worked) < 100_000
+    # Each lease costs a few dozen calls in all, and not a call in each of the 600 polls.
+    assert sum(worked) < 40 * 100_000
 
 
 def test_a_stall_just_longer_than_the_grace_leaves_time_to_read_keepalives(bench: Bench) -> None:
+    """Each stall ends after the lease's deadline. The first poll after it expires nothing, so a keepalive succeeds."""
     bench.lead()
     bench.grant(1, 5)
     bench.pass_time(4.9)
@@ -575,11 +668,15 @@ def test_a_stall_just_longer_than_the_grace_leaves_time_to_read_keepalives(bench
 
 
 def test_leases_and_sessions_expire_even_if_every_poll_is_late(bench: Bench) -> None:
-    """With `--tick-ms 200`, for example, the polls are two seconds apart."""
+    """With `--tick-ms 200` the polls are 2 s apart, so each looks like the end of a pause.
+
+    Expiries must still happen.
+    """
     bench.sessions[2] = 1000
     bench.lead()
     bench.grant(1, 5)
     assert bench.pass_time(8, step_s=2).expired_leases == [1]
+    # The session is due after its TTL of 1 s and its grace of 30 s.
     assert bench.pass_time(26, step_s=2).expired_sessions == [2]
 
 
@@ -592,9 +689,14 @@ def test_the_time_of_expiry_is_shown_without_the_grace_and_only_by_the_leader(be
 
 
 def test_a_keepalive_that_leads_to_no_renewal_only_puts_off_a_waiting_checkpoint(bench: Bench) -> None:
+    """`postpone_expiry` announces a keepalive.
+
+    If no renewal follows, the lease gets its checkpoint half a TTL later.
+    """
     bench.leases.update({lease: LeaseRecord(60_000, 0) for lease in range(1, 501)})
     bench.follow(1)
-    bench.lead(2)  # after so short a term, all checkpoints are due at once, and most wait for the rate limit
+    # After so short a term, all checkpoints are due at once, and most of them wait for the rate limit.
+    bench.lead(2)
     assert len(bench.work().checkpoints) < 500
     bench.lessor.postpone_expiry(500)
     assert 500 not in dict(bench.pass_time(29, step_s=0.4).checkpoints)
@@ -602,6 +704,7 @@ def test_a_keepalive_that_leads_to_no_renewal_only_puts_off_a_waiting_checkpoint
 
 
 def test_even_the_longest_session_lives_its_time_and_the_grace(bench: Bench) -> None:
+    # The session's TTL is one day.
     bench.sessions[1] = 86_400_000
     bench.lead()
     bench.work()
