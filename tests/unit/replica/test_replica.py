@@ -487,6 +487,7 @@ def test_a_command_that_cannot_be_encoded_is_ignored(three: Table) -> None:
 
 
 def test_a_read_waits_until_its_index_is_applied(three: Table) -> None:
+    """Nodes 1 and 3 commit an entry that node 2 has not written yet. A read on node 2 must wait for that write."""
     leader = three[1]
     follower = three[2]
     leader.propose(b"a")
@@ -494,11 +495,18 @@ def test_a_read_waits_until_its_index_is_applied(three: Table) -> None:
     three.deliver(Append)
     three[3].work()
     three.deliver(AppendReply)
-    leader.work()  # committed by 1 and 3; 2 has it in memory only
+    leader.work()
     follower.out.clear()
     follower.replica.read("r")
     follower.turn()
     assert [message for _, message in follower.out if isinstance(message, ReadIndex)]
+    assert follower.reads == []
+    # Messages flow until the read is confirmed, but the follower's disk finishes nothing, so it applies nothing.
+    while three.deliver():
+        leader.work()
+        three[3].work()
+        follower.turn()
+    assert follower.replica.confirmed_read_round == 1
     assert follower.reads == []
     three.settle()
     assert follower.reads == ["r"]
