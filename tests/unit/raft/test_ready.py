@@ -14,6 +14,8 @@ finishes a write only when the test calls `persist`. The first leader has term 1
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, PreVoteReply, Vote, VoteReply
 from raftkv.raft.ready import Ready
 from raftkv.raft.types import Entry, EntryKind, Role
@@ -184,17 +186,22 @@ def test_a_reply_does_not_wait_for_a_write_that_has_ended() -> None:
     assert ready.messages_when_durable == ()
 
 
-def test_a_vote_and_the_truncation_of_a_suffix_are_one_write() -> None:
-    """Rule Z4."""
+@pytest.mark.parametrize(("is_transfer", "vote"), [(True, 3), (False, 0)], ids=["granted", "ignored"])
+def test_a_vote_and_the_truncation_of_a_suffix_are_one_write(is_transfer: bool, vote: int) -> None:
+    """One Ready has the new term, the vote, and the entry that replaces the old suffix (rule Z4).
+
+    The node still hears its leader, so it grants its vote only if the election belongs to a transfer.
+    """
     cluster = Cluster(3)
     raft = cluster[1].raft
     raft.step(2, Append(1, 0, 0, (entry(1, 1), entry(2, 1, b"old")), 0))
     cluster.work()
-    raft.step(3, Vote(2, 9, 9))
+    raft.step(3, Vote(2, 9, 9, transfer=is_transfer))
     raft.step(3, Append(2, 1, 1, (entry(2, 2, b"new"),), 0))
     ready = raft.ready()
     assert ready.hard_state is not None
-    assert (ready.hard_state.term, ready.hard_state.vote) == (2, 0)  # learned from the message; 1 has the better log
+    assert ready.hard_state.term == 2
+    assert ready.hard_state.vote == vote
     assert [found.data for found in ready.entries] == [b"new"]
 
 
