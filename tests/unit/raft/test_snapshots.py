@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftkv.raft.messages import Append, AppendReply, InstallSnapshot
-from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta
+from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, SnapshotMeta
 from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
 FORGETFUL = replace(FAST, cache_bytes_max=0)
@@ -61,14 +61,17 @@ def test_recent_entries_still_come_from_memory_after_compaction() -> None:
 
 
 def test_a_snapshot_carries_the_conf_state() -> None:
-    """Ongaro 5.1."""
+    """Ongaro 5.1: node 3 misses the addition of a learner. It learns of it from the snapshot, also after a restart."""
     cluster = Cluster(3, config=FORGETFUL)
-    behind(cluster)
+    leader = behind(cluster)
+    leader.raft.propose_conf_change(ConfChange(((ConfChangeKind.ADD_LEARNER, 4),)))
+    cluster.settle()
+    leader.compact()
     cluster[3].restart()
     cluster.tick(5)
-    assert cluster[3].raft.conf == ConfState((1, 2, 3))
+    assert cluster[3].raft.conf == ConfState((1, 2, 3), learners=(4,))
     cluster[3].restart()
-    assert cluster[3].raft.conf == ConfState((1, 2, 3))
+    assert cluster[3].raft.conf == ConfState((1, 2, 3), learners=(4,))
 
 
 def install(cluster: Cluster, node: SteppedRaft, index: int, term: int) -> SnapshotMeta:
