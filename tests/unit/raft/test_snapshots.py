@@ -219,22 +219,26 @@ def test_a_snapshot_of_a_cluster_we_are_not_in_is_ignored() -> None:
 
 
 def test_a_failed_snapshot_is_requested_again_after_a_while() -> None:
-    """V3: not in a tight loop either."""
+    """Three transfers fail, and the fourth succeeds.
+
+    Each retry waits for a heartbeat, so there is no tight loop (V3).
+    """
     cluster = Cluster(3, config=FORGETFUL)
     behind(cluster)
     cluster[3].restart()
-    failed: list[Envelope] = []
+    failed_at: list[int] = []
 
     def drop(envelope: Envelope) -> bool:
-        if isinstance(envelope.message, InstallSnapshot) and len(failed) < 3:
-            failed.append(envelope)
+        if isinstance(envelope.message, InstallSnapshot) and len(failed_at) < 3:
+            failed_at.append(cluster[1].raft.now)
             return True
         return False
 
     cluster.drop = drop
     cluster.wait_leader()
     cluster.tick(20)
-    assert len(failed) == 3
+    assert len(failed_at) == 3
+    assert failed_at[0] < failed_at[1] < failed_at[2]
     assert cluster[3].data == cluster[1].data
 
 
