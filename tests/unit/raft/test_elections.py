@@ -143,6 +143,15 @@ def test_pre_vote_changes_neither_term_nor_vote() -> None:
     assert leader.raft.term == 1
     assert cluster[3].raft.leader == 1
 
+    # A node without a leader grants pre-votes to two candidates for one term, and has promised nothing.
+    voter = Cluster(3)[1].raft
+    voter.step(2, PreVote(1, 0, 0))
+    voter.step(3, PreVote(1, 0, 0))
+    ready = voter.ready()
+    assert ready.messages == ((2, PreVoteReply(1, True)), (3, PreVoteReply(1, True)))
+    assert voter.term == 0
+    assert voter.vote == 0
+
 
 def test_voters_that_hear_a_leader_ignore_candidates() -> None:
     """Ongaro 4.2.3: a node that was cut off or removed cannot depose a working leader."""
