@@ -154,8 +154,10 @@ def test_a_message_that_takes_long_is_no_silence() -> None:
             follower.raft.tick()
         follower.raft.leader_is_sending(1)
     assert follower.raft.leader == 1
-    follower.raft.leader_is_sending(3)  # node 3 does not lead
-    assert silence_until_doubt(cluster, follower) == SHORTEST
+    # Data from node 3, which does not lead, leaves the timer running. The timeout itself has not grown.
+    follower.raft.tick()
+    follower.raft.leader_is_sending(3)
+    assert silence_until_doubt(cluster, follower) == SHORTEST - 1
 
 
 FAILOVER_TICKS = 25
