@@ -24,7 +24,7 @@ import pytest
 from raftkv.raft.core import Raft
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Append, PreVoteReply, VoteReply
-from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Role, Store
+from raftkv.raft.types import UNKNOWN_STORE, ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Role, Store
 from tests.unit.raft.harness import FAST, Cluster, FakeDisk, SteppedRaft, recorded
 
 JOIN = ConfChangeKind.JOIN
@@ -504,9 +504,14 @@ class TestAdoption:
         cluster.tick(5)
         assert stores(cluster[1]) == {node.id: node.store.id for node in cluster}
 
-    def test_not_while_one_does_not_say(self) -> None:
-        cluster = Cluster(3)
-        cluster.wait_leader()
+    @pytest.mark.parametrize("older", [(3,), (1, 2, 3)], ids=["one", "all"])
+    def test_not_while_one_does_not_say(self, older: tuple[int, ...]) -> None:
+        """The nodes `older` run a version that names no store, so nothing is recorded although all nodes answer."""
+        cluster = Cluster(3, stores=True)
+        for node in older:
+            cluster[node].store = UNKNOWN_STORE
+            cluster[node].restart()
+        cluster.elect(1)
         cluster.tick(30)
         assert not stores(cluster[1])
 
