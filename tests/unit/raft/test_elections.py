@@ -212,6 +212,7 @@ def test_an_idle_leader_is_not_taken_for_one_with_a_hung_disk() -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.tick(5 * FAST.disk_stall_ticks)
+    assert not leader.raft.disk_stalled
     assert cluster.leader() is leader
 
 
