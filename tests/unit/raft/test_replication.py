@@ -21,6 +21,7 @@ import pytest
 from raftkv.raft.errors import NotLeader, Overloaded
 from raftkv.raft.log import ENTRY_OVERHEAD_BYTES
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
+from raftkv.raft.ready import Ready
 from raftkv.raft.types import Entry, EntryKind, HardState, Role
 from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
@@ -273,18 +274,27 @@ def test_an_append_is_cut_at_its_limit_but_takes_one_entry_of_any_size() -> None
 
 
 def test_a_follower_far_behind_is_fed_from_disk_one_append_at_a_time() -> None:
-    """Reading old entries must not block a turn for long."""
+    """A follower lacks 100 entries, of which an append takes ten. Reading them all at once would block the leader."""
     cluster = Cluster(3, config=replace(FAST, cache_bytes_max=0, append_bytes_max=10 * 33))
     leader = cluster.elect(1)
     cluster[3].crash()
     for _ in range(100):
         cluster.propose("x")
     cluster[3].restart()
+    appends_per_ready = []
+
+    def count_appends(node: SteppedRaft, ready: Ready) -> None:
+        appends = [message for to, message in ready.messages if to == 3 and isinstance(message, Append)]
+        # Two replies in one turn may cause the same probe twice, which counts as one append.
+        appends_per_ready.append(len({append.prev_index for append in appends}))
+
+    cluster.watch = count_appends
     cluster.tick(2)
     reads = leader.disk.reads
     cluster.tick(10)
     assert cluster[3].data == leader.data
     assert reads > 5
+    assert max(appends_per_ready) == 1
 
 
 def test_entries_that_keep_up_are_never_read_from_disk() -> None:
