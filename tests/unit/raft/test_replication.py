@@ -377,6 +377,7 @@ def test_match_never_falls_within_a_term() -> None:
     cluster.propose("a")
     leader.raft.step(2, AppendReply(1, 2, True, 0, 0))
     leader.raft.step(2, AppendReply(1, 0, True, 0, 0))
+    assert leader.raft.status().progress[2].match == 2
     cluster.settle()
     assert leader.raft.status().progress[2].match == 2
 
