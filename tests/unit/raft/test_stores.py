@@ -208,7 +208,8 @@ class TestComingBack:
         cluster[2].lose_disk()
         cluster.tick(2)
         readmit(cluster, 2)
-        # The restart makes node 3 forget that the readmission is committed.
+        # The restart takes node 3 back to its snapshot, and it applies nothing until it has voted.
+        cluster[3].slow_apply = True
         cluster[3].restart()
         assert stores(cluster[3]) == old
         cluster.cut([1, 2], [3])
@@ -216,6 +217,8 @@ class TestComingBack:
         cluster[1].crash()
         cluster.heal()
         assert cluster.wait_leader().id == 2
+        assert stores(cluster[3]) == old
+        cluster[3].slow_apply = False
         cluster.tick(3)
         assert cluster[3].data == [b"first", b"x"]
 
