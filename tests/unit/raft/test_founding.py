@@ -14,11 +14,13 @@ commands that it has applied. `lose_disk` restarts a node as at its very first s
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.types import ConfChange, ConfChangeKind, Role
-from tests.unit.raft.harness import FAST, Cluster
+from tests.unit.raft.harness import FAST, Cluster, SteppedRaft
 
 
 def forming(size: int, *up: int) -> Cluster:
@@ -126,6 +128,19 @@ class TestTwoOfThree:
         assert leader.data == [b"x"]
 
 
+def restart(node: SteppedRaft, *, keeps_commit: bool) -> None:
+    """Restart a node, which undoes the founding change until the node applies it again.
+
+    Unless `keeps_commit`, the node has crashed before it could save that the change is committed.
+    """
+    if not keeps_commit:
+        node.disk.hard_state = replace(node.disk.hard_state, commit=0)
+    node.restart()
+
+
+any_commit_index = pytest.mark.parametrize("is_saved", [False, True], ids=["commit lost", "commit saved"])
+
+
 class TestLosses:
     """A founder loses its disk."""
 
@@ -154,24 +169,26 @@ class TestLosses:
         cluster.tick(FAST.founding_ticks * 2)
         assert cluster.leader() is None
 
-    def test_a_founder_that_forgot_the_founding_change_still_needs_the_recorded_stores(self) -> None:
-        """Node 1 does not know that the cluster was formed, and node 2 has lost its disk.
+    @any_commit_index
+    def test_a_founder_that_forgot_the_founding_change_still_needs_the_recorded_stores(self, is_saved: bool) -> None:
+        """Node 1 restarts with the conf state from before the founding change, and node 2 has lost its disk.
 
         The two founders must not elect a leader, which would lose "x". Only node 3 still has that write.
         """
         cluster = forming(3, 1, 2, 3)
         cluster.elect(1)
         cluster.tick()
-        # The log of node 1 has the founding change, but its disk does not say that the change is committed.
         cluster[1].crash()
         cluster.elect(2)
         cluster.propose("x")
         cluster[3].crash()
         cluster[2].lose_disk()
-        cluster[1].restart()
+        restart(cluster[1], keeps_commit=is_saved)
         assert cluster[1].raft.conf.founders
-        cluster.tick(100)
-        assert cluster.leader() is None
+        # A wrongly elected leader would soon step down again, so every tick is checked.
+        for _ in range(100):
+            cluster.tick()
+            assert cluster.leader() is None
         cluster[3].restart()
         assert cluster.wait_leader().id == 3
         cluster.tick(5)
