@@ -194,13 +194,16 @@ class TestLosses:
         cluster.tick(5)
         assert all(node.data == [b"x"] for node in cluster)
 
-    def test_a_cluster_is_formed_again_if_no_node_knows_that_the_founding_change_is_committed(self) -> None:
+    @any_commit_index
+    def test_a_cluster_is_formed_again_if_no_node_knows_that_the_founding_change_is_committed(
+        self, is_saved: bool
+    ) -> None:
+        """All nodes restart, and node 2 loses its disk. One of the two others leads, and completes the founding."""
         cluster = forming(3, 1, 2, 3)
         cluster.elect(1)
         cluster.tick()
-        # A restart forgets the commit index.
         for node in cluster:
-            node.restart()
+            restart(node, keeps_commit=is_saved)
         assert all(node.raft.conf.founders for node in cluster)
         cluster[2].lose_disk()
         leader = cluster.wait_leader()
