@@ -34,7 +34,8 @@ def main() -> None:
         *("--logger", "zap", "--log-level", "warn"),
         *(["--peer-client-cert-auth"] if scheme == "https" else []),
     ]
-    lifeline.attach()  # so that etcd ends with the supervisor; this survives `exec`
+    # The lifeline survives `exec`, and makes etcd end with the supervisor.
+    lifeline.attach()
     os.execvp(program, [program, *arguments, *words])
 
 

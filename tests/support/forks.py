@@ -38,7 +38,8 @@ NODE_SERVERS = 3
 """Forks of one server share its hash seed, which would hide a replica's dependence on the order of a set. So the nodes
 come from several servers in turn."""
 
-_SUPERVISORS = {"cluster", "demo", "chaos", "dashboard", "sim"}  # an upgrade reads their environment from /proc
+# These commands start a supervisor, whose environment an upgrade reads from /proc, so they are never forked.
+_SUPERVISORS = {"cluster", "demo", "chaos", "dashboard", "sim"}
 _OPTIONS = {"stdin", "stdout", "stderr", "env", "cwd", "pass_fds", "start_new_session"}
 _OPTIONS_OF_PIPES = {"text", "universal_newlines", "encoding", "errors", "bufsize"}
 _READ_AFTER_IMPORTS = re.compile(
@@ -131,7 +132,8 @@ class Servers:
         if words[:3] != [sys.executable, "-m", "raftkv"] or _heritage(environment) != self._heritage:
             return None
         if cwd != self._directory and ((cwd / "raftkv").exists() or any(cwd.glob("*.py"))):
-            return None  # `-m` would import from there
+            # `python -m` would import from that directory.
+            return None
         if words[3:4] == ["node"]:
             self._for_nodes.rotate()
             return self._for_nodes[0]

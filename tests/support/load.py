@@ -59,8 +59,9 @@ class Pace:
             self._hurry.set()
 
     async def kill_and_restart(self, cluster: LocalCluster | AsyncLocalCluster, *targets: str) -> None:
-        """Kill and restart one target after the other. Every task must make progress before, during and after each
-        outage.
+        """Kill and restart one target after the other.
+
+        Every task must make progress before, during and after each outage.
         """
         for target in targets:
             await self.wait_turns()
@@ -125,8 +126,9 @@ class Writers:
         self.counts[key] += 1
 
     async def _update(self, writer: int, number: int) -> None:
-        """Increment a counter. If the write were applied twice, its comparison would fail, and the retry would count
-        again.
+        """Increment a counter.
+
+        If the write were applied twice, its comparison would fail, and the retry would count again.
         """
         key = f"x/update/{writer}"
         written = await self._client.update(key, lambda old: str(int(old.text) + 1 if old else 1))

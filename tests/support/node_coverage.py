@@ -15,8 +15,10 @@ INTERVAL_S = 0.25
 
 
 def write() -> None:
-    eval("0")  # with sys.monitoring, coverage.py writes only if a new code object has run since the last time
-    measurement.get_data()  # `save` would name the file by its present content, and `combine` skips equal names
+    # With sys.monitoring, coverage.py writes only if a new code object has run since the last time.
+    eval("0")
+    # `save` would name the file by its present content, and `combine` skips equal names.
+    measurement.get_data()
 
 
 def keep_writing() -> None:
@@ -31,6 +33,7 @@ def start() -> None:
 
 if (measurement := coverage.Coverage.current()) and "node" in sys.orig_argv:
     if any("fork_server.py" in word for word in sys.orig_argv):
-        os.register_at_fork(before=write, after_in_child=start)  # or each fork would write the imports again
+        # The fork server writes its data before it forks, or each fork would write the imports again.
+        os.register_at_fork(before=write, after_in_child=start)
     else:
         start()

@@ -138,8 +138,9 @@ def snapshot_volume(site: OperatedNodes, name: str) -> None:
 
 
 def roll_back_volume(site: OperatedNodes, name: str) -> None:
-    """Put back the copy that `snapshot_volume` made. Like a real rollback, this keeps birth times and leaves no newer
-    file.
+    """Put back the copy that `snapshot_volume` made.
+
+    Like a real rollback, this keeps birth times and leaves no newer file.
     """
     data, volume = site.directory / name, site.directory / "volume"
     for path in data.iterdir():

@@ -218,7 +218,8 @@ async def proxied_cluster(
     starting = asyncio.create_task(cluster.start())
     try:
         while not starting.done():
-            with contextlib.suppress(LocalClusterError):  # the cluster has not chosen its ports yet
+            # Starting the proxies fails until the cluster has chosen its ports.
+            with contextlib.suppress(LocalClusterError):
                 await proxies.start()
                 break
             await asyncio.sleep(0.005)

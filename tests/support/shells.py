@@ -77,8 +77,9 @@ class Shell:
         return shlex.join(["./raftkv", runner, self.name, *options, "--", interpreter, "script"])
 
     def start(self, script: str, in_terminal: bool, *options: str, **how: str) -> None:
-        """Run the script under raftkv in a new shell. raftkv's exit code goes to the file `code`, and its errors to
-        `stderr`.
+        """Run the script under raftkv in a new shell.
+
+        raftkv's exit code goes to the file `code`, and its errors to `stderr`.
         """
         command = self.command(script, *options, **how)
         line = f"trap : INT HUP; {{ trap : INT HUP; {command} 2> stderr; echo $? > code; }} | ./step neighbour"
@@ -106,8 +107,8 @@ class Shell:
         self.terminal.close()
 
     def _kill_processes(self) -> int:
-        """Kill every process whose working directory is `folder`, which is all that they share, and return their
-        number.
+        """Kill every process whose working directory is `folder`, which is all that they share, and
+        return their number.
         """
         count = 0
         for pid in psutil.pids():

@@ -23,8 +23,8 @@ def channel_to(address: str, *, virtual: bool) -> tuple[Any, dict[str, bool]]:
 
 
 def stub(module, channel) -> SimpleNamespace:
-    """Return the methods of the only service in `module`, for a blocking or an asyncio channel: `stub(kv_pb2,
-    channel).Put`.
+    """Return the methods of the only service in `module`, for a blocking or an asyncio channel:
+    `stub(kv_pb2, channel).Put`.
     """
     (service,) = module.DESCRIPTOR.services_by_name.values()
     methods = {}

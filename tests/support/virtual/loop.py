@@ -89,7 +89,8 @@ class Loop(asyncio.AbstractEventLoop):
         self.name = name
         self.busy_until = 0.0
         self.is_dead = False
-        self.thread_s = 0.0  # the longest that a job waits for a thread
+        # A job waits at most this long for a thread.
+        self.thread_s = 0.0
         self._rate = rate
         self._offset = scheduler.random.uniform(100, 1000)
         self._ready: list[_Handle] = []

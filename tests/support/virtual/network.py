@@ -35,17 +35,25 @@ class Network:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
-        self.delay_s = 0.001  # the longest ordinary delay
+        # This is the longest ordinary delay of a message.
+        self.delay_s = 0.001
         # With spikes, one message in a hundred takes 30 times as long, which can depose a leader.
         self.has_spikes = True
-        self.names: dict[str, str] = {}  # of the processes that listen, by host
+        # For each host, this has the name of the process that listens there.
+        self.names: dict[str, str] = {}
         self.ends: dict[End, None] = {}  # those that are open
-        self.firewalled: set[str] = set()  # the addresses that refuse new connections, while open ones go on
-        self.dropped: set[tuple[str, str]] = set()  # the links that lose every packet, as (source, target)
-        self.packet_bytes_max: dict[tuple[str, str], int] = {}  # for the links that lose larger packets
-        self.loss: dict[tuple[str, str], float] = {}  # the share of its packets that a link loses
-        self.bytes_per_s: dict[tuple[str, str], float] = {}  # for each connection on a slow link
-        self.balancers: dict[str, Callable[[], str]] = {}  # by address; each chooses where a new connection goes
+        # These addresses refuse new connections, while open ones go on.
+        self.firewalled: set[str] = set()
+        # These links lose every packet. A link is a pair (source, target).
+        self.dropped: set[tuple[str, str]] = set()
+        # These links lose the packets that are larger than their limit.
+        self.packet_bytes_max: dict[tuple[str, str], int] = {}
+        # These links lose a share of their packets.
+        self.loss: dict[tuple[str, str], float] = {}
+        # These links are slow. The rate applies to each connection.
+        self.bytes_per_s: dict[tuple[str, str], float] = {}
+        # For each balancer's address, this has the function that chooses where a new connection goes.
+        self.balancers: dict[str, Callable[[], str]] = {}
         self._servers: dict[str, tuple[Loop, Server]] = {}  # by address
         self._connecting: dict[socket.socket, str] = {}
         self._cut_until: dict[tuple[str, str], float] = {}
@@ -223,8 +231,9 @@ class End:
                 self._send(RETRANSMIT_S)
 
     def _send(self, timeout_s: float) -> None:
-        """Send the queued packets. As in TCP, a lost packet holds up the later ones, and is resent after growing
-        pauses.
+        """Send the queued packets.
+
+        As in TCP, a lost packet holds up the later ones, and is resent after growing pauses.
         """
         network, other, scheduler = self._network, self.other, self._network.scheduler
         link = (self.loop.name, other.loop.name)

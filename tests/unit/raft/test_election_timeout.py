@@ -215,8 +215,9 @@ def test_a_leader_that_returns_during_the_pre_vote_gets_more_time() -> None:
 
 @pytest.mark.parametrize("ticks", [28, 60])
 def test_leaders_that_keep_pausing_are_soon_left_in_office(ticks) -> None:
-    """Whoever leads freezes for `ticks` every 2 s. The timeouts grow, so that only the first few of 25 pauses depose
-    it.
+    """Whoever leads freezes for `ticks` every 2 s.
+
+    The timeouts grow, so that only the first few of 25 pauses depose it.
     """
     weather = Weather()
     for _ in range(25):
@@ -249,8 +250,9 @@ def test_the_delayed_pre_vote_that_elected_the_leader_does_not_depose_it() -> No
 
 
 def test_a_sole_voter_keeps_its_own_election_when_its_former_leader_asks_for_a_vote() -> None:
-    """The request makes node 2, now the only voter, campaign at once. Handling the rest of it must not end that
-    campaign.
+    """The request makes node 2, now the only voter, campaign at once.
+
+    Handling the rest of it must not end that campaign.
     """
     cluster = recorded(2, replace(FAST, campaign_jitter_ticks=0))
     raft = cluster[2].raft

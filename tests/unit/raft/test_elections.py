@@ -295,8 +295,9 @@ class TestPreVoteDeadlocks:
     """Ways in which pre-vote has left real clusters without a leader for ever."""
 
     def test_smaller_term_with_longer_log(self) -> None:
-        """Node 2 has the longer log but an earlier term. It learns the later term from a refusal, and wins (etcd
-        #8243).
+        """Node 2 has the longer log but an earlier term.
+
+        It learns the later term from a refusal, and wins (etcd #8243).
         """
         cluster = Cluster(3)
         cluster.elect(1)
@@ -328,8 +329,9 @@ class TestPreVoteDeadlocks:
         assert leader.raft.term > 3
 
     def test_half_of_a_joint_change_with_long_log_and_low_term(self) -> None:
-        """Both halves of a joint conf state are needed. One has a long log of an early term, the other a short log of a
-        late term.
+        """Both halves of a joint conf state are needed.
+
+        One has a long log of an early term, the other a short log of a late term.
 
         A node of the second half must win (openraft #1796).
         """

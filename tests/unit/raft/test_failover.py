@@ -68,8 +68,8 @@ def test_a_refused_pre_vote_is_answered_when_the_leader_is_found_dead() -> None:
 
 
 def test_a_late_answer_to_a_pre_vote_goes_by_the_store_of_its_sender() -> None:
-    """A voter that grants a stored pre-vote request delays its own campaign, if the candidate's data directory is
-    registered.
+    """A voter that grants a stored pre-vote request delays its own campaign, if the candidate's
+    data directory is registered.
 
     The voter must look at the directory (store) that sent the request, and not at that of the latest message.
     """

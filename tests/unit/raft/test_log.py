@@ -33,8 +33,9 @@ def log_of(*terms: int, cache: int = 1 << 20) -> tuple[Log, FakeDisk]:
 
 class TestLog:
     def test_what_is_acknowledged_counts_as_durable_while_snapshots_replace_the_log(self) -> None:
-        """Entry 3 and snapshots at 10 and 20 are being written. `durable` follows the disk, while `stable` waits for
-        the last.
+        """Entry 3 and snapshots at 10 and 20 are being written.
+
+        `durable` follows the disk, while `stable` waits for the last.
 
         If `durable` fell, a peer's greeting would make the node believe that its disk was rolled back.
         """
@@ -187,8 +188,9 @@ class TestQuorum:
 
 class TestProgress:
     def test_inflights_are_counted_and_freed(self) -> None:
-        """The window of unacknowledged appends is full at 3 appends or at 100 bytes. Each is added as (last index,
-        bytes).
+        """The window of unacknowledged appends is full at 3 appends or at 100 bytes.
+
+        Each is added as (last index, bytes).
         """
         inflights = Inflights(3, 100)
         for last in (1, 2, 3):
@@ -204,8 +206,8 @@ class TestProgress:
         assert inflights.full
 
     def test_next_is_always_after_match(self) -> None:
-        """A rejection moves `next` back to just after the follower's hint, but never to or below `match` (R15, raft
-        #149).
+        """A rejection moves `next` back to just after the follower's hint, but never to or below
+        `match` (R15, raft #149).
 
         `record_rejected(index, hint)` and `record_accepted(index)` return False for a reply that is out of date.
         """

@@ -108,8 +108,8 @@ def test_replies_that_take_most_of_an_election_timeout_keep_the_leader() -> None
 
 @pytest.mark.parametrize("idle_ticks", range(0, 20, 3))
 def test_a_partitioned_idle_leader_is_noticed_no_later(idle_ticks: int) -> None:
-    """Whenever the partition begins, quiet heartbeats delay neither the leader's stepping down nor a follower's
-    suspicion.
+    """Whenever the partition begins, quiet heartbeats delay neither the leader's stepping down nor
+    a follower's suspicion.
     """
 
     def ticks_until_noticed(*, is_quiet: bool) -> list[int]:

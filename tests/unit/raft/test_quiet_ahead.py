@@ -97,8 +97,9 @@ def state_of(node) -> tuple[object, ...]:
     ("sender", "term", "commit", "token"), [(3, 1, 1, 0), (1, 2, 1, 0), (1, 0, 1, 0), (1, 1, 2, 0), (1, 1, 1, 9)]
 )
 def test_a_heartbeat_with_news_is_left_to_raft(sender: int, term: int, commit: int, token: int) -> None:
-    """Node 2 follows node 1 in term 1, with commit index 1. Each case differs from that in one field, or asks for a
-    reply.
+    """Node 2 follows node 1 in term 1, with commit index 1.
+
+    Each case differs from that in one field, or asks for a reply.
     """
     cluster = Cluster()
     cluster.elect(1)

@@ -27,8 +27,8 @@ def entry(index: int, term: int, data: bytes = b"") -> Entry:
 
 
 def acknowledged(ready: Ready, *, after: bool) -> list[int]:
-    """Return the indexes that a Ready acknowledges at once, or with `after`, those that it acknowledges after the
-    write.
+    """Return the indexes that a Ready acknowledges at once, or with `after`, those that it
+    acknowledges after the write.
     """
     messages = ready.messages_when_durable if after else ready.messages
     return [message.index for _, message in messages if isinstance(message, AppendReply) and not message.rejected]

@@ -88,8 +88,9 @@ def test_slowness_that_comes_with_the_role_does_not_go_round():
 
 
 def test_a_node_that_is_still_slow_hands_over_again():
-    """Node 1 was slow as a follower too, so its return is no circle. It hands over again after the doubled wait of 6.4
-    s.
+    """Node 1 was slow as a follower too, so its return is no circle.
+
+    It hands over again after the doubled wait of 6.4 s.
     """
     cluster = led_by_1()
     write(cluster, 5, slow(1), every=50)

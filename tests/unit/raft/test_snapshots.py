@@ -257,8 +257,9 @@ def test_no_snapshot_is_requested_for_a_dead_node() -> None:
 
 
 def test_an_acknowledgement_ends_the_wait_for_a_snapshot() -> None:
-    """The follower may have got the entries in another way. Only an acknowledgement of all compacted ones ends the
-    wait.
+    """The follower may have got the entries in another way.
+
+    Only an acknowledgement of all compacted ones ends the wait.
     """
     cluster = Cluster(3, config=FORGETFUL)
     leader = behind(cluster)
@@ -281,8 +282,9 @@ def test_a_compacted_entry_is_never_taken_for_a_match() -> None:
 
 
 def test_a_snapshot_does_not_show_its_sender_to_be_the_leader() -> None:
-    """A transfer may take long, so its sender, node 1, may no longer lead. The snapshot's content is valid all the
-    same.
+    """A transfer may take long, so its sender, node 1, may no longer lead.
+
+    The snapshot's content is valid all the same.
     """
     cluster = Cluster(3)
     node = cluster[2]

@@ -10,8 +10,7 @@ seen the peer's store reach. A peer states its term and last index when it conne
 delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
 settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. `recorded()` is such a cluster
 of three, led by node 1. It has committed the command "first", and has the data directory (*store*) of each voter on
-record. The `data` of a node lists the commands that it has applied. A restart forgets the commit index, except for that
-of the last conf change. `Store(77)` is a store that is on nobody's record.
+record. The `data` of a node lists the commands that it has applied. `Store(77)` is on nobody's record.
 """
 
 from __future__ import annotations
@@ -337,8 +336,9 @@ class TestSetBack:
 
     @pytest.mark.parametrize("is_greeted", [True, False])
     def test_what_it_lacks_is_sent_once_and_not_again_and_again(self, is_greeted: bool) -> None:
-        """A follower rejects appends after the 50 entries that it has acknowledged and lost. The leader must resend
-        them.
+        """A follower rejects appends after the 50 entries that it has acknowledged and lost.
+
+        The leader must resend them.
 
         If it insisted on the acknowledgement, both would exchange messages for ever.
         """
@@ -403,8 +403,8 @@ class TestClonedElection:
 
     @pytest.mark.parametrize("pre_vote", [True, False])
     def test_copies_elect_an_original_in_a_term_that_no_one_has_used(self, pre_vote: bool) -> None:
-        """The originals of the copies may have elected another leader meanwhile, so the election skips at least 1,000
-        terms.
+        """The originals of the copies may have elected another leader meanwhile, so the election
+        skips at least 1,000 terms.
         """
         cluster = recorded(config=replace(FAST, pre_vote=pre_vote))
         term = cluster[3].raft.term
@@ -415,8 +415,8 @@ class TestClonedElection:
         assert cluster[3].raft.term >= term + 1000
 
     def test_nothing_is_proposed_before_the_change_that_carries_the_context(self) -> None:
-        """The leader's first change records the copies, and carries a command of the server, which may not be ready
-        (None).
+        """The leader's first change records the copies, and carries a command of the server, which
+        may not be ready (None).
         """
         cluster = recorded()
         for node in cluster:
@@ -541,8 +541,9 @@ class TestAdoption:
         assert cluster[3].data == [b"x"]
 
     def test_an_empty_disk_does_not_read_the_log_with_another_beginning(self) -> None:
-        """An emptied node starts with founders, which this cluster never had. It must still end with the leader's conf
-        state.
+        """An emptied node starts with founders, which this cluster never had.
+
+        It must still end with the leader's conf state.
         """
         cluster = recorded()
         cluster.conf = ConfState((1, 2, 3), founders=(1, 2))

@@ -175,8 +175,9 @@ def test_after_a_change_of_members_others_are_preferred() -> None:
 
 
 def test_a_follower_that_catches_up_gets_an_append_after_each_acknowledgement() -> None:
-    """A follower that lacks 100 entries, at one per append, gets them in 20 ticks. If it were skipped, it would need
-    100.
+    """A follower that lacks 100 entries, at one per append, gets them in 20 ticks.
+
+    If it were skipped, it would need 100.
     """
     cluster = Cluster(5, config=replace(THRIFTY, append_bytes_max=1, inflight_appends_max=1))
     leader = cluster.elect(1)

@@ -130,8 +130,9 @@ def test_the_records_say_which_history_was_first_even_if_the_clocks_do_not() -> 
 
 
 def test_a_node_that_has_returned_from_a_second_cluster_does_not_prove_that_one_earlier() -> None:
-    """A latecomer has left the later history `OTHER` for `OURS`. Its record in `OTHER` is no evidence, so the clocks
-    decide.
+    """A latecomer has left the later history `OTHER` for `OURS`.
+
+    Its record in `OTHER` is no evidence, so the clocks decide.
     """
     returned, _, _ = node(replace(OURS, is_latecomer=True))
     returned.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
@@ -228,8 +229,8 @@ def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() ->
     [((16, 4), True), ((16, 3), False), ((16, 2), True), ((10, 2), False), ((163, 5), True), ((164, 5), False)],
 )
 def test_a_fork_shows_in_a_compacted_stretch_of_any_other_term(committed: tuple[int, int], has_forked: bool) -> None:
-    """The log is compacted up to index 200, but the node remembers that term 2 ends at 10, term 3 at 163, and term 5
-    follows.
+    """The log is compacted up to index 200, but the node remembers that term 2 ends at 10, term 3
+    at 163, and term 5 follows.
 
     `committed` is the (index, term) of a peer's newest committed entry.
     """
@@ -475,8 +476,9 @@ def test_each_partition_that_heals_gives_the_leader_a_new_election_timeout() -> 
 
 
 def test_an_emptied_node_that_was_cut_off_waits_for_a_leader_before_it_advises_a_recovery() -> None:
-    """The node learns that store 11 is on record in its place. It reports the lack of a leader one election timeout
-    later.
+    """The node learns that store 11 is on record in its place.
+
+    It reports the lack of a leader one election timeout later.
     """
     check, raft, _ = node(History(), FORMING, index=0)
     raft.now = 10_000

@@ -225,8 +225,8 @@ class SimulatedLeaseHost:
             self._consensus.later(end)
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
-        """Take the answer to a keepalive as a client does, which counts the promised time from when it sent the
-        request.
+        """Take the answer to a keepalive as a client does, which counts the promised time from when
+        it sent the request.
         """
         assert isinstance(waiter, tuple)
         lease, sent, was_revoked = waiter
@@ -304,8 +304,8 @@ def leases_end_however_often_leaders_change() -> None:
 
 
 def a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted() -> None:
-    """A keepalive right after the grant gets the full TTL, even if the leader has yet to apply the grant (invariant
-    L5).
+    """A keepalive right after the grant gets the full TTL, even if the leader has yet to apply the
+    grant (invariant L5).
     """
     for seed in range(10):
         consensus = FakeConsensus(seed)

@@ -788,8 +788,9 @@ def test_a_long_apply_holds_up_only_the_leases_that_it_may_create_or_end(
 def test_during_a_long_apply_a_renewal_waits_until_its_checkpoint_is_cleared_in_the_committed_log(
     term: int, is_applied: bool
 ) -> None:
-    """Lease 1 has a checkpoint of 1 s, applied or not. Its renewal needs a clearing entry that is committed, not
-    applied.
+    """Lease 1 has a checkpoint of 1 s, applied or not.
+
+    Its renewal needs a clearing entry that is committed, not applied.
     """
     busy = BusyLeader(term, *[checkpoint(1, 1000)] * is_applied)
     node = busy.node
