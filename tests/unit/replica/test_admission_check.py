@@ -95,6 +95,14 @@ def test_an_older_version_is_foreign_only_if_no_record_ties_it_to_this_node(stor
     assert isinstance(answer, PeerCaller) == is_admitted
 
 
+@pytest.mark.parametrize(("last", "is_admitted"), [(0, True), (1, False), (4, False), (5, True)])
+def test_an_older_version_is_foreign_if_its_log_ends_before_this_history_began(last, is_admitted) -> None:
+    """This history was restored at index 5, so each of its logs is empty or reaches that far. No record decides."""
+    check, _, _ = node(replace(OURS, base=5))
+    answer = check.admit(2, hello(21, None, level=3, yours=Promise(), last=last, applied=last))
+    assert isinstance(answer, PeerCaller) == is_admitted
+
+
 def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() -> None:
     """An upgraded node adopts the history of a peer that has it on record."""
     upgraded, _, _ = node(LEGACY)

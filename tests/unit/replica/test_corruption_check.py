@@ -15,6 +15,8 @@ is the majority's. `RecentHashes(index, hash)` is a node's memory of its hashes,
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 from raftkv._pb import raft_pb2
@@ -31,7 +33,7 @@ from raftkv.replica.corruption_check import (
     StateHashVerdict,
     is_wrong,
 )
-from raftkv.replica.scrub import ScrubReport, ScrubRequest
+from raftkv.replica.scrub import OVERDUE_S, Scrub, ScrubReport, ScrubRequest
 from raftkv.server.peers import codec
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.hashing import HASH_FORMAT, RECENT_HASHES_MAX, RecentHashes
@@ -338,6 +340,63 @@ def test_the_verdict_of_an_older_leader_stops_a_node_but_does_not_cost_it_its_da
     assert node.log == [("wait", 0)]
     assert node.machine.is_diverged is True
     assert node.check.scrub.report().is_unsound is False
+
+
+@pytest.mark.parametrize("later", [Sentence.SUSPECT, Sentence.CLEARED])
+def test_a_node_that_was_found_wrong_is_not_cleared_by_a_later_verdict(fake_nodes, later):
+    """Only a suspect can be cleared. The sentence WAIT says that the node is wrong, and waits for its repair."""
+    node = fake_nodes[2]
+    for round_number, sentence in [(55, Sentence.WAIT), (56, later)]:
+        node.check.receive(1, StateHashRequest(1, round_number, 0))
+        node.check.receive(1, StateHashVerdict(1, 0, hash=12345, round=round_number, sentence=sentence))
+    assert node.machine.is_diverged
+    assert not node.machine.is_suspect
+
+
+def test_a_dispute_is_recorded_until_the_third_voter_decides_it(fake_nodes):
+    """Nodes 1 and 2 differ while node 3 is down. When node 3 returns, it agrees with node 1."""
+    fake_nodes["up"] = (1, 2)
+    for node in VOTERS:
+        fake_nodes[node].apply(CommandKind.PUT, put(b"odd" if node == 2 else b"same"))
+    compare(fake_nodes)
+    assert fake_nodes[1].machine.is_disputed
+    fake_nodes["up"] = VOTERS
+    compare(fake_nodes)
+    assert not fake_nodes[1].machine.is_disputed
+
+
+def test_scrubs_that_do_not_finish_are_requested_again_after_doubling_gaps(fake_nodes):
+    """Node 3 abandons every scrub. Rounds are 20 s apart, but must come sooner if the next scrub is due before that."""
+    requested_at = []
+
+    def abandon(scrub, scrub_pass):
+        requested_at.append(fake_nodes["now"])
+        scrub.end()
+
+    leader, _, third = (fake_nodes[node] for node in VOTERS)
+    third.check.scrub = Scrub(lambda: third.machine, lambda: fake_nodes["now"], abandon)
+    for node in VOTERS:
+        fake_nodes[node].apply(CommandKind.PUT, put(b"same"))
+    while len(requested_at) < 5:
+        fake_nodes["now"] += 0.125
+        leader.check.work()
+    gaps_s = [later - earlier for earlier, later in itertools.pairwise(requested_at)]
+    # A scrub is requested by the first round after its gap, and those rounds are about a second apart.
+    assert gaps_s == pytest.approx([5, 10, 20, 40], abs=1.5)
+
+
+@pytest.mark.parametrize(("began_at", "is_overdue"), [(OVERDUE_S - 1, False), (OVERDUE_S + 1, True)])
+def test_a_running_scrub_is_overdue_if_it_has_begun_too_late(began_at, is_overdue):
+    """The node starts at the time 0. Its first scrub makes progress, and still runs 100 s after it has begun."""
+    machine = StateMachine(MemoryStore())
+    machine.apply(1, 1, ())
+    now = 0.0
+    scrub = Scrub(lambda: machine, lambda: now, run=lambda *_: None)
+    now = began_at
+    scrub.on_request(ScrubRequest(index=1))
+    now += 100
+    assert scrub.goes_on()
+    assert scrub.is_overdue is is_overdue
 
 
 def mark_third(fake_nodes):

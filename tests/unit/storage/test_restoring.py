@@ -220,6 +220,14 @@ def test_an_occupied_directory_is_never_changed(tmp_path: Path, file: Path) -> N
     assert "is not empty (log, log.watermark, state-1)" in str(occupied(tmp_path, file, data_dir))
 
 
+def test_a_restore_says_where_the_replaced_data_is(file: Path, tmp_path: Path) -> None:
+    data_dir = tmp_path / "data"
+    restore(file, data_dir)
+    with open_backup(file) as backup:
+        _, replaced = restore_data_dir(data_dir, backup, NODE, CONF, renew, replace=True)
+    assert [replaced] == list(data_dir.glob("replaced-*"))
+
+
 def test_the_faster_command_keeps_the_directory(tmp_path: Path, file: Path, content: dict[bytes, bytes]) -> None:
     """A second restore finishes while the first is under way. The first fails at its rename and leaves nothing."""
     data_dir = tmp_path / "data"
