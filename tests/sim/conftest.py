@@ -1,4 +1,4 @@
-"""Options of the transcripts."""
+"""Adds the option --rewrite, with which test_transcripts.py records its output instead of comparing it."""
 
 from __future__ import annotations
 

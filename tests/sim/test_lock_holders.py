@@ -1,4 +1,11 @@
-"""The SDK's locks on whole nodes in virtual time. The nodes' clocks run as fast as the guarantees allow."""
+"""The SDK's locks on real nodes in virtual time, where only the network, the disks and the clocks are simulated.
+
+Each function in `CHECKS` is a scenario. `test_sound` runs it on the real code, and `test_mutant_is_found` expects it to
+fail with a bug patched in. The messages of the assertions name the guarantee: fencing tokens only increase (L1), no
+lease expires early (L2), and two clients never hold a lock at once (L6).
+
+`lock.held` is the client's own belief. It turns false when the last confirmed renewal is nearly a TTL old.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +25,8 @@ from tests.support.virtual.loop import Loop
 
 
 class FastMember(Member):
+    """A member whose clock runs 1% fast, which is the most that the guarantees allow. Its leases expire sooner."""
+
     def new_loop(self) -> Loop:
         return Loop(self.cluster.scheduler, self.name, self.cluster.network, rate=1.01)
 
@@ -25,12 +34,16 @@ class FastMember(Member):
 async def compete(
     cluster: Cluster, of_holder: list[Member], of_waiter: list[Member], ttl: int, fault: Callable
 ) -> None:
-    """The fault costs the holder its lock. It must know that before the waiter gets the lock."""
+    """Let one client take a lock, inject `fault`, and check that the client gives up before a second gets the lock.
+
+    Each client talks only to its own members, `of_holder` or `of_waiter`.
+    """
     async with (
         cluster.client(*of_holder, discover="none") as first,
         cluster.client(*of_waiter, discover="none") as second,
     ):
-        holder, waiter = first.lock("lock", ttl=ttl), second.lock("lock", ttl=ttl)
+        holder = first.lock("lock", ttl=ttl)
+        waiter = second.lock("lock", ttl=ttl)
         await holder.acquire()
         fence = holder.fence
         fault()
@@ -40,14 +53,17 @@ async def compete(
 
 
 async def a_holder_that_reaches_no_node_gives_up_first(cluster: Cluster) -> None:
-    """The TTL is so long that the drift exceeds the fixed margins."""
+    """The holder's only node freezes. With a TTL of 100 s, the clock drift of 1 s exceeds the fixed safety margins."""
     await cluster.start(3)
     follower = next(each for each in cluster.members if each not in cluster.leaders())
-    await compete(cluster, [follower], cluster.leaders(), 100, lambda: follower.loop.stall(1000))
+    await compete(cluster, [follower], cluster.leaders(), ttl=100, fault=lambda: follower.loop.stall(1000))
 
 
 async def a_holder_beside_a_deposed_leader_gives_up_first(cluster: Cluster) -> None:
-    """Safety must not depend on how soon the leader steps down, so here it never does."""
+    """The holder's only node is a leader that is cut off from its followers, so it must confirm no more renewals.
+
+    Safety must not depend on how soon that leader steps down, so here it never does.
+    """
     await cluster.start(3)
     [leader] = cluster.leaders()
     others = [each for each in cluster.members if each is not leader]
@@ -59,10 +75,11 @@ async def a_holder_beside_a_deposed_leader_gives_up_first(cluster: Cluster) -> N
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(leader_tick, "_quorum_active", lambda raft: True)
-        await compete(cluster, [leader], others, 5, isolate)
+        await compete(cluster, [leader], others, ttl=5, fault=isolate)
 
 
 async def a_holder_that_renews_keeps_its_lock(cluster: Cluster) -> None:
+    """After three TTLs, the lock's key still exists, and more than half of the lease's TTL remains."""
     await cluster.start(3)
     async with cluster.client() as client:
         lock = client.lock("lock", ttl=2)
@@ -76,19 +93,23 @@ async def a_holder_that_renews_keeps_its_lock(cluster: Cluster) -> None:
 
 
 def renewals_are_not_remembered(patch: pytest.MonkeyPatch) -> None:
+    """The leader confirms a renewal without extending the lease."""
     patch.setattr(lessor._LeaseTimer, "renew", lambda self, now: None)
 
 
 def nobody_allows_for_drift(patch: pytest.MonkeyPatch) -> None:
+    """Neither the client nor the leader has a safety margin that grows with the TTL."""
     patch.setattr(clock, "lease_deadline", lambda sent_at, ttl_s: sent_at + ttl_s - clock.MARGIN_MIN_S)
     patch.setattr(lessor, "GRACE_TTL_FRACTION", 0)
 
 
 def renewals_need_no_quorum(patch: pytest.MonkeyPatch) -> None:
+    """A leader confirms a renewal without checking with a quorum that it still leads."""
     patch.setattr(NodeLeaseHost, "read_barrier", lambda self, then: asyncio.get_running_loop().call_soon(then))
 
 
 def a_waiter_does_not_wait(patch: pytest.MonkeyPatch) -> None:
+    """A client takes the lock without waiting for the clients ahead of it in the queue."""
     patch.setattr(Contender, "_wait_until_first", lambda self: asyncio.sleep(0))
 
 
@@ -97,6 +118,7 @@ CHECKS = [
     a_holder_that_reaches_no_node_gives_up_first,
     a_holder_beside_a_deposed_leader_gives_up_first,
 ]
+# Each row has a mutant, and the scenario that must find it.
 MUTANTS = [
     (renewals_are_not_remembered, a_holder_that_renews_keeps_its_lock),
     (nobody_allows_for_drift, a_holder_that_reaches_no_node_gives_up_first),

@@ -1,8 +1,13 @@
-"""Several replicas, moved step by step by Hypothesis, on disks that lose unsynced writes.
+"""Three replicas, moved step by step by Hypothesis, on disks that lose unsynced writes.
 
-The simulator runs long histories; this test searches for the shortest one that fails. Each move is one event of one
-replica: a message (delivered, repeated or lost), a finished write, a crash, a tick, or a client's call. The invariants
-are those of the simulator.
+The simulator runs long histories; this test searches for the shortest one that fails. Each move is an event of a
+replica: a message (delivered, repeated or lost), a finished write, a crash, a tick, or a client's call.
+
+`Raft`, `Replica` and `StateMachine` are real. They do no I/O: a replica returns *effects*, such as writes and messages,
+and this file carries them out on disks and links in memory.
+
+Two of the simulator's checkers see every event, and raise at the first violation. `Invariants` checks Raft's safety
+rules, and `SimHistory` checks that the clients' answers are linearizable. `teardown` finally checks progress.
 """
 
 from __future__ import annotations
@@ -40,21 +45,25 @@ picks = st.integers(0, 1 << 16)
 
 
 class Member:
-    """One replica with its disk. Nothing happens until the state machine of the test lets it."""
+    """One replica with its disk. Nothing happens until a move of the test causes it."""
 
     def __init__(self, node_id: NodeId) -> None:
         self.id = node_id
         self.store = UNKNOWN_STORE
         self.durable = SimLog(CONF)
+        # These writes have been requested, but are not durable yet.
         self.writes: list[Persist] = []
         self.state = MemoryStore()  # the state as of its last sync
+        # These are the states that leaders have sent as snapshots, by their index.
         self.received: dict[int, MemoryStore] = {}
         self.lives = 0
         self.start()
 
     def start(self) -> None:
+        """Start a new process from what is on the disk."""
         self.lives += 1
         self.machine = StateMachine(self.state.copy())
+        # These are the unanswered operations, each with its pending command, or None for a read.
         self.calls: dict[SimOperation, PendingCommand | None] = {}
         self.raft = Raft(self.id, CONFIG, self.durable, self.machine.applied_index, Random(10 * self.id + self.lives))
         self.replica = Replica(self.raft, 100 * self.id + self.lives, batch_commands_min=2, entry_bytes_max=60)
@@ -71,6 +80,7 @@ class Member:
             self.replica.persisted(number)
 
     def write(self, write: Persist) -> None:
+        """Store one write in the durable log."""
         if write.snapshot_to_install is not None:
             self.durable.install(
                 write.snapshot_to_install, write.hard_state, f"state-{write.snapshot_to_install.index}"
@@ -80,12 +90,13 @@ class Member:
             self.durable.append(write.hard_state, write.entries)
 
     def turn_to_received(self, meta: SnapshotMeta) -> None:
+        """Replace the state with the received snapshot that `meta` describes."""
         self.state = self.received[meta.index]
         self.machine = StateMachine(self.state.copy())
         self.replica.installed(meta)
 
     def crash(self, kept: int) -> None:
-        """Stop the process. All unfinished writes but `kept` are lost, and the state since its last sync."""
+        """Stop the process. Only the oldest `kept` unfinished writes survive, and the state as of its last sync."""
         for write in self.writes[:kept]:
             self.write(write)
             if write.snapshot_to_install is not None:
@@ -94,7 +105,7 @@ class Member:
 
 
 class Replicas(RuleBasedStateMachine):
-    """The moves of the test."""
+    """The moves of the test. `links` holds the messages in flight, by (sender, receiver)."""
 
     @initialize()
     def begin(self) -> None:
@@ -105,7 +116,8 @@ class Replicas(RuleBasedStateMachine):
             (a, b): [] for a in CONF.voters for b in CONF.voters if a != b
         }
         self.by_payload: dict[bytes, SimOperation] = {}
-        self.away = 0  # the node without messages in `all_goes_well_for_a_while`
+        # This node gets and sends no messages in `all_goes_well_for_a_while`. 0 means no node.
+        self.away = 0
         for member in self.members.values():
             self.checks.check_start(member)
 
@@ -133,7 +145,7 @@ class Replicas(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 30))
     def all_goes_well_for_a_while(self, count: int) -> None:
-        """Without this move, few runs would ever have a leader."""
+        """Complete all writes and deliver all messages, `count` times. Without this, few runs would have a leader."""
         for _ in range(count):
             for node, member in self.members.items():
                 member.done(len(member.writes))
@@ -141,14 +153,15 @@ class Replicas(RuleBasedStateMachine):
             for link, messages in self.links.items():
                 if self.away in link:
                     continue
-                arriving, messages[:] = list(messages), []
+                arriving = list(messages)
+                messages[:] = []
                 for message in arriving:
                     self.members[link[1]].replica.receive(link[0], message)
                     self.turn(link[1])
 
     @rule(node=st.integers(0, 3))
     def a_node_goes_away(self, node: int) -> None:
-        """The node that was away before returns."""
+        """Cut off `node`, or nobody if it is 0. The node that was away before returns, with new streams."""
         for link in sorted(self.links):
             if self.away in link:
                 self.renew(link, kept=0)
@@ -162,6 +175,7 @@ class Replicas(RuleBasedStateMachine):
 
     @rule(node=nodes, pick=picks)
     def a_node_crashes(self, node: int, pick: int) -> None:
+        """Crash and restart a node. Its clients' outcomes are unknown, and the messages on their way to it are lost."""
         member = self.members[node]
         member.crash(pick % (len(member.writes) + 1))
         for operation in list(member.calls):
@@ -177,11 +191,13 @@ class Replicas(RuleBasedStateMachine):
 
     @rule(node=nodes)
     def a_leader_is_said_to_be_gone(self, node: int) -> None:
+        """Tell a node that its leader's process has died, which may be false."""
         self.members[node].replica.peer_died(self.members[node].raft.leader)
         self.turn(node)
 
     @rule(node=nodes, kinds=st.lists(st.sampled_from(KINDS), min_size=1, max_size=4), key=st.sampled_from(KEYS))
     def callers_come(self, node: int, kinds: list[OperationKind], key: bytes) -> None:
+        """Start one client operation of each of the `kinds` on a node."""
         member = self.members[node]
         for kind in kinds:
             operation = SimOperation(len(self.history.operations) + 1, kind, key, node=node)
@@ -199,10 +215,12 @@ class Replicas(RuleBasedStateMachine):
 
     @rule(node=nodes)
     def callers_lose_patience(self, node: int) -> None:
+        """Time out all operations of a node."""
         member = self.members[node]
         for operation, pending in member.calls.items():
             if pending is not None:
                 Replica.abandon(pending)
+            # A read, or a command that has not been sent in any term, has certainly had no effect.
             failed = pending is None or pending.term == 0
             self.history.record_return(operation, Outcome.FAILED if failed else Outcome.UNKNOWN)
         member.calls.clear()
@@ -215,6 +233,7 @@ class Replicas(RuleBasedStateMachine):
                 self.cut_log(member, kept)
 
     def cut_log(self, member: Member, kept: int) -> None:
+        """Sync the member's state, and compact its log except for the last `kept` applied entries."""
         index = member.machine.applied_index - kept
         if member.writes or index < member.durable.first_index():
             return
@@ -226,6 +245,7 @@ class Replicas(RuleBasedStateMachine):
     # The effects of a move.
 
     def renew(self, link: tuple[NodeId, NodeId], *, kept: int) -> None:
+        """Replace the link's stream with a new one. Only the oldest `kept` messages of the old stream still arrive."""
         del self.links[link][kept:]
         sender, receiver = link
         self.members[sender].replica.disconnected(receiver)
@@ -233,24 +253,28 @@ class Replicas(RuleBasedStateMachine):
         self.turn(sender)
 
     def hand_over(self, pick: int, *, keep: bool) -> None:
+        """Deliver any one message in flight. With `keep`, it also stays in flight, to arrive again."""
         waiting = [(link, place) for link in sorted(self.links) for place in range(len(self.links[link]))]
         if not waiting:
             return
         link, place = waiting[pick % len(waiting)]
         messages = self.links[link]
-        if isinstance(messages[place], Forward):  # the only message that needs the order of its stream
+        # Forwarded commands are the only messages that rely on the order of their stream, so deliver the oldest.
+        if isinstance(messages[place], Forward):
             place = next(i for i, message in enumerate(messages) if isinstance(message, Forward))
         message = messages[place] if keep else messages.pop(place)
         self.members[link[1]].replica.receive(link[0], message)
         self.turn(link[1])
 
     def turn(self, node: int) -> None:
+        """Carry out and check the node's effects until it has no more."""
         member = self.members[node]
         while (effects := member.replica.next_effects()) is not None:
             self.obey(member, effects)
             self.checks.check_step(member)
 
     def obey(self, member: Member, effects: Effects) -> None:
+        """Check and queue the write and the messages of one batch of effects, apply its entries, and answer clients."""
         if effects.persist is not None:
             self.checks.check_persist(member, effects.persist)
             member.writes.append(effects.persist)
@@ -263,6 +287,7 @@ class Replicas(RuleBasedStateMachine):
             self.send_snapshot(member, peer)
 
     def apply(self, member: Member, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
+        """Apply entries, and return their results. The first node to apply an entry adds it to the history."""
         if not applies:
             return ()
         for apply in applies:
@@ -274,6 +299,7 @@ class Replicas(RuleBasedStateMachine):
         return results
 
     def answer(self, member: Member, answers: Answers) -> None:
+        """Record the finished writes, the reads that may now be served, and the writes whose outcome is unknown."""
         for waiter, result in answers.results:
             self.tell(member, waiter, lambda _, result=result: operations.to_answer(result))
         for waiter in answers.reads:
@@ -285,6 +311,7 @@ class Replicas(RuleBasedStateMachine):
             self.history.record_return(waiter, Outcome.UNKNOWN)
 
     def tell(self, member: Member, waiter: object, answer: object) -> None:
+        """Record that the operation `waiter` has succeeded, with the result of the function `answer`."""
         assert isinstance(waiter, SimOperation)
         assert callable(answer)
         del member.calls[waiter]
@@ -292,7 +319,8 @@ class Replicas(RuleBasedStateMachine):
 
     def send_snapshot(self, member: Member, peer: NodeId) -> None:
         """The snapshot is transferred at once. Its arrival is reported by a message like any other."""
-        index, term = member.machine.applied_index, member.machine.applied_term
+        index = member.machine.applied_index
+        term = member.machine.applied_term
         self.members[peer].received[index] = self.store_of(member)
         self.links[member.id, peer].append(InstallSnapshot(member.raft.term, SnapshotMeta(index, term, CONF)))
         member.raft.snapshot_sent(peer, index, True)
@@ -304,12 +332,13 @@ class Replicas(RuleBasedStateMachine):
         return store.copy()
 
     def teardown(self) -> None:
-        """In the end, all faults stop: there must be a leader, and every client must have its answer."""
+        """End all faults, and check that all replicas catch up and every client gets its answer."""
         if not hasattr(self, "members"):
             return
         self.away = 0
         for link in sorted(self.links):
             self.renew(link, kept=0)
+        # 60 ticks are 15 election timeouts.
         for _ in range(60):
             for node in self.members:
                 self.time_passes(node, 1)
@@ -321,6 +350,7 @@ class Replicas(RuleBasedStateMachine):
 
 @pytest.mark.slow
 def test_replicas() -> None:
+    """No sequence of up to 80 moves breaks an invariant, or keeps the replicas from recovering."""
     run_state_machine_as_test(
         Replicas,
         settings=settings(

@@ -1,6 +1,21 @@
 """The scrub on real nodes in virtual time: it accuses no healthy replica, and repairs only from a sound majority.
 
-RAFTKV_SIM_SEEDS and RAFTKV_SIM_FROM work as in test_cluster_seeds.py.
+The *scrub* is a background check of stored data. In a *pass*, a node checks its records against each other and hashes
+them. It runs one after each start, and then one per hour. The leader compares these digests, and also the *rolling
+hashes*, which cover only the applied changes. To be *repaired*, a node sets its data aside and receives a snapshot.
+
+A node reports these conditions, and logs events with the same names:
+
+    replica_damaged     its own pass has found records that contradict each other
+    replica_differs     it has stopped serving, because it differs from the others or a sound voter can serve instead
+    replicas_disagree   it leads, and no sound majority shows which replica is right
+
+The tests damage a state by writing one database entry behind the node's back. `gone` revives a deleted key, which the
+node's own pass finds. `A_ROLE` contradicts nothing, so only the comparison finds it. Clearing `scrub._last` makes a
+node forget its last pass, so that the next is due at once.
+
+The nodes and the SDK are real. The network, the disks and the clocks are simulated, so a sleep costs no real time. The
+members are called n1, n2 and so on. RAFTKV_SIM_SEEDS=N runs N seeds, and RAFTKV_SIM_FROM=M starts with seed M.
 """
 
 from __future__ import annotations
@@ -29,7 +44,10 @@ ACCUSATIONS = ("replica_differs", "replica_damaged", "replicas_disagree")
 
 
 class Versioned(Member):
-    """While `is_old`, its node neither scrubs nor understands the scrub's messages."""
+    """A member that adds "set aside" to the trace when it gives up its data, and can act like an older version.
+
+    While `is_old`, its node neither scrubs nor understands the scrub's messages.
+    """
 
     is_old = False
 
@@ -52,7 +70,7 @@ def cluster_of(seed=0):
 
 
 def logged(cluster, *events):
-    """The names of the members that have logged one of `events`, in order."""
+    """Return the name of the member for each time that one of `events` was logged, in order."""
     return [line[1] for line in cluster.scheduler.trace if len(line) == 4 and line[2] in events]
 
 
@@ -61,13 +79,14 @@ def conditions(member):
 
 
 async def until(condition, seconds=120):
+    """Wait until `condition` holds, and fail after `seconds` of virtual time."""
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110 - in virtual time
             await asyncio.sleep(0.05)
 
 
 def is_settled(cluster):
-    """Whether all members serve, and their last passes agree."""
+    """Return whether all members serve without problems, and their last passes agree."""
     if not all(each.is_up and not conditions(each) - {"learner"} for each in cluster.members):
         return False
     reports = {(report.index, report.digest) for report in (each.node.api.scrub.report() for each in cluster.members)}
@@ -75,7 +94,7 @@ def is_settled(cluster):
 
 
 async def start(cluster, voters, learners=0, **settings):
-    """Start a cluster in which the key `gone` was deleted. Return that key's old entry."""
+    """Start a cluster, put and delete the key `gone`, and wait until it is settled. Return the key's old entry."""
     await cluster.start(voters, **settings)
     async with cluster.client() as client:
         for number in range(voters + 1, voters + learners + 1):
@@ -83,6 +102,7 @@ async def start(cluster, voters, learners=0, **settings):
             cluster.add(number, join="127.0.0.1:2380", **settings).start()
         await client.put("gone", "old")
         await asyncio.sleep(1)
+        # The database stores a live key's metadata under the prefix `c`.
         entry = (b"cgone", cluster.members[0].node.storage.state.get(b"cgone"))
         await client.delete("gone")
     await until(lambda: is_settled(cluster))
@@ -103,6 +123,7 @@ A_ROLE = (keys.ROLE_PREFIX + b"ghost", Role(name=b"ghost").SerializeToString())
 
 
 async def work(cluster):
+    """Send random puts, transactions, deletes and compactions until cancelled, and ignore their errors."""
     random = cluster.random
     async with cluster.client(timeout=3) as client:
         while True:
@@ -122,6 +143,7 @@ async def work(cluster):
 
 
 async def disturb(cluster, seconds):
+    """Freeze, stop and crash random members for `seconds`. Some restart as old versions, until the end."""
     random, end = cluster.random, cluster.scheduler.now + seconds
     while cluster.scheduler.now < end:
         await asyncio.sleep(random.uniform(0.5, 4))
@@ -141,6 +163,7 @@ async def disturb(cluster, seconds):
 
 
 async def simulate(cluster):
+    """Check that faults alone get nobody accused. Then damage a minority, and check that only it is repaired."""
     random = cluster.random
     voters = random.choice((3, 3, 5))
     gone = await start(cluster, voters, random.choice((0, 1)), snapshot_entries=10, snapshot_catchup_entries=3)
@@ -150,26 +173,34 @@ async def simulate(cluster):
     await until(lambda: logged(cluster, *ACCUSATIONS) or is_settled(cluster))
     assert not logged(cluster, *ACCUSATIONS), "a healthy replica is accused"
 
+    # The victims are a minority of the voters, and the learner if there is one.
     victims = random.sample(cluster.members[:voters], random.randint(1, voters // 2)) + cluster.members[voters:]
     await damage(victims, random.choice((gone, A_ROLE)))
 
     def is_repaired():
+        # A voter is not `on_record` from the moment that it sets its data aside until its repair is complete.
         lacking = [each for each in cluster.members[:voters] if each.is_up and not each.node.raft.on_record]
         assert len(lacking) <= 1, "two voters are repaired at once"
         return is_settled(cluster)
 
     await until(is_repaired)
     for worker in workers:
-        assert worker.cancel(), worker.exception()
+        was_running = worker.cancel()
+        assert was_running, worker.exception()
     accused = set(logged(cluster, "set aside", "replica_differs"))
     assert accused <= {each.name for each in victims}, "a healthy replica is accused"
     for member in cluster.members:
-        assert member.node.storage.state.get(gone[0]) is member.node.storage.state.get(A_ROLE[0]) is None
+        assert member.node.storage.state.get(gone[0]) is None
+        assert member.node.storage.state.get(A_ROLE[0]) is None
+        # A repair makes a voter a learner for a while, and must restore each member's role.
         assert member.node.api.status().is_learner == (member in cluster.members[voters:])
 
 
 def run_seed(seed, patch):
-    """Passes follow each other at once and take many steps. Commands pause and spill after every few changes."""
+    """Run `simulate` with settings that make races likely, and return the cluster.
+
+    Passes follow each other at once and take many steps. Commands pause and write to disk after every few changes.
+    """
     for module, name, value in (
         (scrub, "INTERVAL_S", 0.5),
         (scrub, "STEP_COST", 30),
@@ -189,6 +220,7 @@ def run_seed(seed, patch):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [FIRST, *(pytest.param(FIRST + n, marks=pytest.mark.full) for n in range(1, SEEDS))])
 def test_only_damaged_replicas_are_repaired(seed, monkeypatch):
+    """The checks of `simulate` pass, in a run that has many passes, a snapshot and compactions of the history."""
     cluster = run_seed(seed, monkeypatch)
     assert len(logged(cluster, "scrub_finished")) > 20
     assert logged(cluster, "snapshot_installed")
@@ -196,14 +228,18 @@ def test_only_damaged_replicas_are_repaired(seed, monkeypatch):
 
 
 def counts_compacted_entries(patch):
+    """The digest includes compacted entries that are not deleted yet, which differ between healthy replicas."""
     add = consistency.StateCheck.add
     patch.setattr(consistency.StateCheck, "add", lambda *arguments: add(*arguments) or True)
+    # Slow deletion makes such entries last.
     patch.setattr(runtime, "CHANGES_PER_SWEEP_STEP", 1)
     sweep = machine.StateMachine.sweep
     patch.setattr(machine.StateMachine, "sweep", lambda *arguments: sweep(*arguments) and False)
 
 
 def reads_at_any_index(patch):
+    """A node begins a pass at whatever index it has applied, but reports the index that the leader has asked for."""
+
     def begin_now(self, request):
         self._begin()
         self.running.index = request.index
@@ -220,14 +256,15 @@ def test_the_simulation_finds_a_false_alarm(mutant, monkeypatch):
 
 
 async def start_with_one_behind(cluster):
-    """Return the leader, a follower, and a member that is down and needs a snapshot."""
+    """Start three members. Return the leader, a follower, and a member that is down and needs a snapshot."""
     await start(cluster, 3, snapshot_entries=10, snapshot_catchup_entries=3)
     *others, late = cluster.members
     await late.stop()
     async with cluster.client(*others) as client:
         for _ in range(150):
             await client.put("k", "v")
-    for member in others:  # or entries in their memory would serve
+    # Restart the other two. Otherwise the entries that they keep in memory would make the snapshot unnecessary.
+    for member in others:
         await member.stop()
     for member in others:
         member.start()
@@ -250,6 +287,7 @@ def virtual():
 
 @pytest.mark.parametrize("is_contradiction", [True, False])
 async def test_a_wrong_leader_hands_over_before_it_is_repaired(virtual, is_contradiction):
+    """A damaged leader is the only member to be repaired, and never sends its state to another."""
     gone = await start(virtual, 3)
     [leader] = virtual.leaders()
     leader.node.storage.state.write([gone if is_contradiction else A_ROLE], ())
@@ -261,12 +299,18 @@ async def test_a_wrong_leader_hands_over_before_it_is_repaired(virtual, is_contr
 
 @pytest.mark.slow
 async def test_two_with_the_same_damage_do_not_outvote_the_sound_one(virtual):
+    """Two voters that fail their own check form no majority. The sound one leads, and nobody loses data.
+
+    An operator can then replace the two disks, one after the other.
+    """
     gone = await start(virtual, 3)
     *damaged, sound = virtual.members
     await sound.crash()
     await damage(damaged, gone)
     async with virtual.client(*damaged) as client:
-        assert (await client.delete("gone")).deleted == 1  # so their rolling hashes are equal too, and wrong
+        # Both delete the revived key, so their rolling hashes are equal too, and wrong.
+        deletion = await client.delete("gone")
+        assert deletion.deleted == 1
     sound.start()
     await asyncio.sleep(120)
     assert not logged(virtual, "set aside")
@@ -274,7 +318,8 @@ async def test_two_with_the_same_damage_do_not_outvote_the_sound_one(virtual):
     assert conditions(sound) == {"replicas_disagree"}
     assert all(conditions(member) == {"replica_damaged", "replica_differs"} for member in damaged)
     async with virtual.client(sound) as client:
-        for member in damaged:  # as the manual advises
+        # Let each damaged member rejoin with an empty disk, as the manual advises.
+        for member in damaged:
             await member.stop()
             member.disk = member.new_disk()
             member.config = replace(member.config, initial_cluster_state="existing", rejoin=True)
@@ -287,6 +332,7 @@ async def test_two_with_the_same_damage_do_not_outvote_the_sound_one(virtual):
 @pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 3])
 async def test_without_any_sound_replica_the_cluster_serves_on_and_says_so(virtual, voters):
+    """If all members are damaged, they report it and accept writes, but refuse to make a backup."""
     await damage(virtual.members, await start(virtual, voters))
     await asyncio.sleep(60)
     assert all(conditions(member) == {"replica_damaged"} for member in virtual.members)
@@ -298,16 +344,20 @@ async def test_without_any_sound_replica_the_cluster_serves_on_and_says_so(virtu
 
 @pytest.mark.slow
 async def test_a_leader_that_has_not_found_its_damage_yet_sends_no_snapshot(virtual, monkeypatch):
+    """A leader finds its damage while it writes a snapshot for a follower. It sends nothing, and is repaired."""
     monkeypatch.setattr(Sender, "_snapshot_file", checked_snapshot_file)
     leader, _, late = await start_with_one_behind(virtual)
+    # Give the deleted key `gone` the metadata of the key `k`, which contradicts the other records.
     leader.node.storage.state.write([(b"cgone", leader.node.storage.state.get(b"ck"))], ())
     late.start()
     await until(lambda: logged(virtual, "set aside") and is_settled(virtual))
+    # The leader has logged each of the two events once, and no other member has logged either.
     assert logged(virtual, "set aside", "replica_damaged") == [leader.name] * 2
     assert leader.name not in logged(virtual, "snapshot_sent")
 
 
 async def test_a_learner_is_not_promoted_while_its_repair_is_under_way(virtual):
+    """A promotion is refused while the learner is marked as diverged, and the repair then finishes."""
     await start(virtual, 1, learners=1)
     voter, learner = virtual.members
     await damage([learner], A_ROLE)
@@ -320,6 +370,7 @@ async def test_a_learner_is_not_promoted_while_its_repair_is_under_way(virtual):
 
 
 async def test_three_different_contents_are_all_kept(virtual):
+    """Two members get different extra roles, so no two of the three agree. Nobody is accused or repaired."""
     await start(virtual, 3)
     await damage(virtual.members[:1], A_ROLE)
     await damage(virtual.members[1:2], (keys.ROLE_PREFIX + b"other", Role(name=b"other").SerializeToString()))
@@ -330,6 +381,7 @@ async def test_three_different_contents_are_all_kept(virtual):
 
 @pytest.mark.slow
 async def test_among_older_nodes_a_damaged_one_keeps_its_data_until_they_are_upgraded(virtual):
+    """Members that do not scrub cannot show that they are sound, so they justify no repair."""
     gone = await start(virtual, 3)
     *others, victim = virtual.members
 
@@ -351,6 +403,7 @@ async def test_among_older_nodes_a_damaged_one_keeps_its_data_until_they_are_upg
 
 
 async def test_a_node_without_a_leader_checks_itself(virtual):
+    """A node waits `ASK_WAIT_S` for a leader to request a pass, and then runs one by itself."""
     gone = await start(virtual, 3)
     for member in virtual.members[1:]:
         await member.crash()
@@ -359,11 +412,15 @@ async def test_a_node_without_a_leader_checks_itself(virtual):
 
 
 async def test_passes_repeat_and_are_preempted_by_defragmentation_until_that_is_reported(virtual, monkeypatch):
+    """Constant defragmentation interrupts every pass, so the node reports `scrub_overdue` until a pass finishes."""
     monkeypatch.setattr(scrub, "INTERVAL_S", 60)
     monkeypatch.setattr(scrub, "OVERDUE_S", 180)
     [member] = await virtual.start(1)
+    # Passes finish at about 0, 60, 120 and 180 s.
     await asyncio.sleep(200)
-    assert (len(logged(virtual, "scrub_finished")), conditions(member)) == (4, set())
+    assert len(logged(virtual, "scrub_finished")) == 4
+    assert conditions(member) == set()
+    # With tiny steps and 50 keys, a pass takes longer than the 2 s between two defragmentations. They go on for 180 s.
     monkeypatch.setattr(scrub, "STEP_COST", 1)
     async with virtual.client() as client:
         await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(50)))
@@ -376,25 +433,34 @@ async def test_passes_repeat_and_are_preempted_by_defragmentation_until_that_is_
 
 
 async def test_a_pass_is_preempted_if_the_tables_that_it_keeps_fill_the_disk(virtual, monkeypatch):
+    """On a full disk, a pass is interrupted only once its view of the state keeps replaced files from being deleted."""
+    # With tiny steps and 100 keys, the node's first pass is still running at the end of the test.
     monkeypatch.setattr(scrub, "STEP_COST", 1)
     [member] = await virtual.start(1)
     async with virtual.client() as client:
         await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(100)))
+    # The disk has 100 MiB free, and counts as full below 128 MiB.
     member.node.storage.disk_space = lambda: (100 << 20, 1 << 40)
     await asyncio.sleep(6)
     assert member.node.api.scrub.running
     assert not logged(virtual, "scrub_postponed"), "it keeps nothing yet"
+    # Now the pass keeps 80 MiB, whose release would end the shortage.
     member.node.storage.state.replaced_bytes = lambda: 80 << 20
     await until(lambda: logged(virtual, "scrub_postponed"), 1)
 
 
 @pytest.mark.slow
 async def test_a_slow_pass_outlasts_its_leader_and_is_not_overdue(virtual, monkeypatch):
+    """A pass of 40 s finds n1's damage, although the leader changes every 3 s.
+
+    The pass takes longer than `OVERDUE_S`, but does not count as overdue, because it makes progress.
+    """
     await start(virtual, 3)
     async with virtual.client() as client:
         await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(300)))
         monkeypatch.setattr(scrub, "STEP_COST", 1)
-        monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 43)  # so that a pass takes 40 s
+        # With these pauses between its steps, a pass takes 40 s.
+        monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 43)
         monkeypatch.setattr(scrub, "OVERDUE_S", 20)
         await damage(virtual.members[:1], A_ROLE)
         for _ in range(10):
@@ -407,7 +473,7 @@ async def test_a_slow_pass_outlasts_its_leader_and_is_not_overdue(virtual, monke
 
 
 async def slow_down(virtual, monkeypatch):
-    """From now on, a pass takes about a minute."""
+    """Make all further passes take about a minute, with more keys, tiny steps and long pauses."""
     async with virtual.client() as client:
         await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(30)))
     monkeypatch.setattr(scrub, "STEP_COST", 1)
@@ -417,15 +483,22 @@ async def slow_down(virtual, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("damaged_count", [1, 2])
 async def test_an_outvoted_replica_stops_at_once_and_the_scrub_then_decides(virtual, monkeypatch, damaged_count):
+    """The member whose rolling hash is outvoted stops serving, but keeps its data until the slow passes finish.
+
+    With one damaged member, that member is the odd one, and is repaired. With two, the odd one is the sound member, and
+    serves again.
+    """
     gone = await start(virtual, 3)
     await slow_down(virtual, monkeypatch)
-    damaged, odd = virtual.members[:damaged_count], virtual.members[0 if damaged_count == 1 else 2]
+    damaged = virtual.members[:damaged_count]
+    odd = virtual.members[0 if damaged_count == 1 else 2]
     for member in virtual.members:
         await member.crash()
         member.disk.state.write([gone] * (member in damaged), ())
     for member in virtual.members:
         member.start()
     async with virtual.client() as client:
+        # This delete changes only the damaged states, so the rolling hashes differ from here on.
         await client.delete("gone")
     await until(lambda: "replica_differs" in conditions(odd), 5)
     await asyncio.sleep(20)
@@ -437,6 +510,10 @@ async def test_an_outvoted_replica_stops_at_once_and_the_scrub_then_decides(virt
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["the next pass", "the healthy voter is away", "all restart"])
 async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeypatch, event):
+    """The leader and its only running follower differ, so the leader must send no snapshot to the third member.
+
+    The dispute outlasts `event`, and ends only when the operator removes the other members.
+    """
     leader, healthy, late = await start_with_one_behind(virtual)
     leader.node.storage.state.write([A_ROLE], ())
     leader.node.api.scrub._last = None
@@ -468,15 +545,18 @@ async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeyp
 
 @pytest.mark.slow
 async def test_a_much_slower_member_is_compared_too(virtual, monkeypatch):
+    """The others keep their results until a slow member finishes the same pass, although their next pass is due."""
     await start(virtual, 3)
     await slow_down(virtual, monkeypatch)
     monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 100)
     monkeypatch.setattr(scrub, "INTERVAL_S", 5)
     slow = next(each for each in virtual.members if each not in virtual.leaders())
     slow.node.storage.state.write([A_ROLE], ())
+    # Each step seems to take this member 15 ms instead of 1 ms, so it pauses 15 times as long.
     slow.node._scrubber._thread_clock = itertools.count(0.0, 0.015).__next__
     async with virtual.client() as client, asyncio.timeout(200):
         while not logged(virtual, "set aside"):
+            # Each delete adds a log entry, so that a new pass would be at another index, and could not be compared.
             await client.delete("none")
             await asyncio.sleep(5)
     assert logged(virtual, "set aside") == [slow.name]
@@ -484,14 +564,19 @@ async def test_a_much_slower_member_is_compared_too(virtual, monkeypatch):
 
 @pytest.mark.slow
 async def test_a_member_that_finishes_no_pass_does_not_keep_the_others_busy(virtual):
+    """The leader asks for passes ever more rarely while one member abandons each of them."""
     await start(virtual, 3)
     own = next(each for each in virtual.members if each not in virtual.leaders()).node.api.scrub
-    own._last, own._run = None, lambda *_: own.end()
+    # The follower forgets its last pass, and ends each new one at once without a result.
+    own._last = None
+    own._run = lambda *_: own.end()
     await asyncio.sleep(300)
+    # With the initial gap of 5 s between requests, the other two members would finish about 120 passes.
     assert len(logged(virtual, "scrub_finished")) < 30
 
 
 async def test_a_repair_is_finished_although_a_second_voter_is_found_damaged_meanwhile(virtual):
+    """Both followers are repaired, one after the other, although the second is damaged during the first's repair."""
     gone = await start(virtual, 3)
     first, second = [each for each in virtual.members if each not in virtual.leaders()]
     await damage([first], A_ROLE)
@@ -502,10 +587,12 @@ async def test_a_repair_is_finished_although_a_second_voter_is_found_damaged_mea
 
 
 async def test_a_voter_that_a_repair_needs_is_not_removed(virtual):
+    """While one follower is being repaired, the leader refuses to remove the other, which it needs for a quorum."""
     await start(virtual, 3)
     [leader] = virtual.leaders()
     wrong, needed = [each for each in virtual.members if each is not leader]
     await damage([wrong], A_ROLE)
+    # The damaged member stops its process in order to set its data aside.
     await until(lambda: wrong.node.tasks.stopping)
     async with virtual.client(leader, retry=None) as client:
         with pytest.raises(raftkv.RaftkvError, match=f"{wrong.name} is being repaired"):
@@ -514,6 +601,7 @@ async def test_a_voter_that_a_repair_needs_is_not_removed(virtual):
 
 
 async def test_of_two_voters_the_damaged_one_is_removed_as_the_manual_says(virtual):
+    """One sound voter of two is no majority for a repair. But it leads, and can remove the other and go on alone."""
     gone = await start(virtual, 2)
     damaged, sound = virtual.members
     await damage([damaged], gone)

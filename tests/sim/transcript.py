@@ -1,5 +1,8 @@
 """Transcripts: commands for a few bare Raft nodes, each with the recorded output.
 
+The nodes are real `Raft` objects. Their disks, the network and time are the fakes of tests/unit/raft/harness.py, so
+nothing happens between commands.
+
 A file is a list of blocks, separated by empty lines: comments and commands, a line of dashes, the output. All blocks of
 a file use one cluster. The effects of a command that ends in `quiet` are not recorded.
 
@@ -52,7 +55,7 @@ class BadTranscript(Exception):
 
 
 def configured(config: RaftConfig, words: Sequence[str]) -> RaftConfig:
-    """`config` with fields from `name=value` words."""
+    """Return `config` with the fields that the `name=value` words set."""
     changes: dict[str, int | bool] = {}
     for word in words:
         name, _, value = word.partition("=")
@@ -61,7 +64,7 @@ def configured(config: RaftConfig, words: Sequence[str]) -> RaftConfig:
 
 
 def conf_state(text: str) -> ConfState:
-    """`1 2`, `1 2 & 2 3`."""
+    """Parse the voters `1 2`, or the joint configuration `1 2 & 2 3`, whose second part lists the outgoing voters."""
     voters, _, outgoing = text.partition("&")
     return ConfState(tuple(map(int, voters.split())), tuple(map(int, outgoing.split())))
 
@@ -75,7 +78,8 @@ class Transcript:
         self.quiet = False
         self.heartbeats = False
         self.context = 0
-        self._together: tuple[Envelope, str, list[int]] | None = None  # equal messages to several nodes
+        # This collects equal messages to several nodes for one line: the first envelope, its fate, and the receivers.
+        self._together: tuple[Envelope, str, list[int]] | None = None
 
     def run(self, text: str) -> str:
         """Run all blocks of a file; returns the file with the current outputs."""
