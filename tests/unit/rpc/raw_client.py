@@ -1,4 +1,9 @@
-"""A client that can send any frames to a server of `raftkv.rpc`."""
+"""Clients for the tests of `raftkv.rpc`, and the three methods that their servers offer.
+
+`client_of` starts a real `Server` on a loopback port, and connects a `Client`, which speaks plain HTTP/2 through the h2
+library and can send any frame. `connected` dials with raftkv's own `Connection` instead. The only fake is `Wire`, a
+transport without a socket.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +31,13 @@ IDLE = "/test.Echo/Idle"
 
 
 def head(path: str, *more: tuple[str, str]) -> list[tuple[str, str]]:
+    """Return the request headers of a gRPC call to `path`, followed by `more`."""
     first = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "x")]
     return [*first, ("content-type", "application/grpc"), ("te", "trailers"), *more]
 
 
 class Client:
-    """An HTTP/2 client based on h2 that can also send arbitrary frames."""
+    """An HTTP/2 client based on h2 that can also send arbitrary frames. `seen` collects all events from the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.h2 = H2Connection(H2Configuration(header_encoding="utf-8"))
@@ -41,10 +47,12 @@ class Client:
         self.seen: list[Event] = []
 
     async def send(self, raw: bytes = b"") -> None:
+        """Send the frames that h2 has queued, followed by the bytes `raw`."""
         self.writer.write(self.h2.data_to_send() + raw)
         await self.writer.drain()
 
     async def until(self, done: Callable[[], object]) -> None:
+        """Read and acknowledge data until `done` returns true. Fail if the connection closes or 10 s pass."""
         async with asyncio.timeout(10):
             while not done():
                 data = await self.reader.read(1 << 16)
@@ -56,10 +64,12 @@ class Client:
                 await self.send()
 
     def of(self, kind: type[Event]) -> list[Event]:
+        """Return the events of this kind that have been read so far."""
         return [event for event in self.seen if isinstance(event, kind)]
 
 
 async def echo(call: Call) -> None:
+    """Send each message back, until the client ends its side of the call."""
     call.send_response_headers()
     while (message := await call.read()) is not None:
         call.send(message)
@@ -67,18 +77,25 @@ async def echo(call: Call) -> None:
 
 
 async def refuse(call: Call) -> None:
+    """Fail the call without reading its messages."""
     call.send_response_headers()
-    await asyncio.sleep(0.01)  # so that more data is queued
+    # The pause lets the client's data arrive, so that the call ends with unread data.
+    await asyncio.sleep(0.01)
     raise CallStatus(grpc.StatusCode.PERMISSION_DENIED)
 
 
 async def idle(call: Call) -> None:
+    """Send the response headers, and then neither read nor answer until the call ends."""
     call.send_response_headers()
     await call.wait_end()
 
 
 @asynccontextmanager
 async def client_of(limits: Limits = SMALL, echo_check: OverloadCheck | None = None) -> AsyncIterator[Client]:
+    """Start a server with the methods ECHO, REFUSE and IDLE, and yield a client that is connected to it.
+
+    `echo_check` becomes the server's overload check for ECHO.
+    """
     server = Server({ECHO: echo, REFUSE: refuse, IDLE: idle}, limits)
     if echo_check is not None:
         server.overload_checks[ECHO] = echo_check
@@ -93,11 +110,12 @@ async def client_of(limits: Limits = SMALL, echo_check: OverloadCheck | None = N
 
 
 def message(size: int) -> bytes:
+    """Return a gRPC message of `size` zero bytes, with its prefix of 5 bytes."""
     return size.to_bytes(5, "big") + bytes(size)
 
 
 class Wire(asyncio.Transport):
-    """Keeps what the connection writes."""
+    """A fake transport, which keeps in `written` what the connection writes, and is never full."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -130,6 +148,7 @@ class Wire(asyncio.Transport):
 
 @asynccontextmanager
 async def connected(address: str, limits: Limits = NODE_TO_NODE_LIMITS) -> AsyncIterator[Connection]:
+    """Yield raftkv's own client connection to `address`, and drop it afterwards."""
     connection = await dial(address, 5.0, limits)
     try:
         yield connection

@@ -1,4 +1,10 @@
-"""More connections than the server may have."""
+"""A server that has more connections than its limit, or no file descriptors left, turns clients away in order.
+
+A connection beyond `connections_max` is an *excess* connection. The server keeps up to `EXCESS_MAX` of them for
+`EXCESS_LIFETIME_S`, to explain the refusal and to answer health checks.
+
+The servers are real, on loopback. The handler `echo` sends each message back, and `connected` dials a connection.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +32,10 @@ HEALTH = "/test.Health/Check"
 
 @asynccontextmanager
 async def room_for(connections: int) -> AsyncIterator[tuple[Server, str]]:
+    """Yield a server that allows this many connections, and its address. Only HEALTH is served beyond the limit."""
     serving = Server({ECHO: echo, HEALTH: echo})
-    serving.connections_max, serving.served_when_full = connections, frozenset((HEALTH,))
+    serving.connections_max = connections
+    serving.served_when_full = frozenset((HEALTH,))
     address = f"127.0.0.1:{own_port()}"
     await serving.bind(address)
     await serving.start()
@@ -38,12 +46,14 @@ async def room_for(connections: int) -> AsyncIterator[tuple[Server, str]]:
 
 
 async def said(connection: Connection, path: str = ECHO) -> bytes | None:
+    """Send b"x" in a new call, and return the answer."""
     call: Call = connection.open(path, ())
     call.send(b"x")
     return await call.read()
 
 
 async def test_one_too_many_is_told_so_and_may_ask_for_health() -> None:
+    """An excess connection's call fails as not executed, but its health check works. A freed place is reused."""
     async with room_for(1) as (serving, address):
         async with connected(address) as first:
             assert await said(first) == b"x"
@@ -62,6 +72,7 @@ async def test_one_too_many_is_told_so_and_may_ask_for_health() -> None:
 
 
 async def test_beyond_these_a_connection_is_closed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With no room even for an excess connection, the server closes a new socket without sending a byte."""
     monkeypatch.setattr(server, "EXCESS_MAX", 0)
     async with room_for(0) as (serving, address):
         reader, writer = await asyncio.open_connection(*address.split(":"))
@@ -69,20 +80,25 @@ async def test_beyond_these_a_connection_is_closed_at_once(monkeypatch: pytest.M
             assert await reader.read() == b""
         writer.close()
         await writer.wait_closed()
-        assert (serving.refused_connection_count, len(serving._connections)) == (1, 0)
+        assert serving.refused_connection_count == 1
+        assert len(serving._connections) == 0
 
 
 async def test_who_keeps_a_connection_too_many_without_a_call_loses_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server closes an idle excess connection after `EXCESS_LIFETIME_S`."""
     monkeypatch.setattr(server, "EXCESS_LIFETIME_S", 0.05)
     async with room_for(0) as (_, address):
         reader, writer = await asyncio.open_connection(*address.split(":"))
         async with asyncio.timeout(30):
-            await reader.read()  # to its end
+            # This returns only when the server has closed the connection.
+            await reader.read()
         writer.close()
         await writer.wait_closed()
 
 
 async def test_without_a_file_for_it_a_connection_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`accept` fails three times for lack of file descriptors. The acceptor pauses each time, and then succeeds."""
+
     class Full(socket.socket):
         left = 3
 
@@ -107,8 +123,10 @@ async def test_without_a_file_for_it_a_connection_waits(monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize(("has_tls", "expected"), [(False, 3), (True, 1)])
 async def test_few_tls_handshakes_begin_in_one_iteration(has_tls: bool, expected: int) -> None:
+    """Of three waiting connections, one iteration of the event loop accepts all without TLS, but only one with TLS."""
     with contextlib.ExitStack() as stack:
-        listening, taken = socket.socket(), []
+        listening = socket.socket()
+        taken = []
         listening.bind(("127.0.0.1", 0))
         listening.setblocking(False)
         acceptor = SocketAcceptor(listening, 8, lambda each: taken.append(stack.enter_context(each)), has_tls=has_tls)

@@ -1,4 +1,12 @@
-"""Frames of any order and size, for both ends of a connection. Each seed is one run, and a failure names it."""
+"""raftkv's HTTP/2 `Connection`, as a server and as a client, handles frames of any order and size.
+
+The connection is real, but has no socket: `Peer` passes it bytes, and reads its output from the fake transport `Wire`.
+Each seed is one run, and a failure names it.
+
+`head(ECHO)` and `RESPONSE` are the headers of a gRPC request and response. `message(n)` is a gRPC message of n zero
+bytes, and `raw(type, flags, stream, payload)` is any frame. `ERRORS` pairs frames that RFC 9113 treats as errors of the
+whole connection with their error codes.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +43,11 @@ RUNS = 60
 
 
 class Peer:
-    """The other end: makes frames, and reads those of the connection."""
+    """The other end of the connection under test. If `is_client` is set, that connection is the server.
+
+    `calls` lists the connection's own `Call` objects, whose `final_status` is None until they end. With `holds_calls`,
+    the server starts about one call per iteration of the event loop, and holds back the frames of the others.
+    """
 
     def __init__(self, rng: random.Random, is_client: bool, holds_calls: bool = False) -> None:
         self.rng = rng
@@ -51,11 +63,13 @@ class Peer:
         self.is_client = is_client
         self.receive((PREFACE if is_client else b"") + SettingsFrame(0).serialize())
         self.next_id = 1
-        self.open: set[int] = set()  # streams on which this end may still send
-        self.headed: set[int] = set()  # of a server: streams whose response headers were sent
+        # These are the streams on which this end may still send.
+        self.open: set[int] = set()
+        # If this end is the server, these are the streams whose response headers it has sent.
+        self.headed: set[int] = set()
 
     def _serve(self, call: Call) -> None:
-        """Answer each message at once. One of a single byte ends the call, even if the client still sends."""
+        """Echo each message at once. A message of a single byte ends the call, even if the client still sends."""
 
         def answer(request: bytes) -> None:
             call.send(request)
@@ -67,14 +81,16 @@ class Peer:
         call.set_message_handler(answer)
 
     def receive(self, data: bytes) -> None:
-        """Let `data` arrive in pieces of any size."""
+        """Pass `data` to the connection, in pieces of random sizes."""
         while data and not self.wire.closed:
             size = self.rng.choice((1, 9, 100, 10_000, len(data)))
             self.connection.data_received(data[:size])
             data = data[size:]
 
     def begin(self) -> int:
-        number, self.next_id = self.next_id, self.next_id + 2
+        """Start a call from whichever end is the client, and return its stream id."""
+        number = self.next_id
+        self.next_id = self.next_id + 2
         self.open.add(number)
         if self.is_client:
             self.receive(b"".join(self.headers(number, head(ECHO, *self.metadata()))))
@@ -84,11 +100,12 @@ class Peer:
         return number
 
     def metadata(self) -> list[tuple[str, str]]:
+        """Return up to three random headers."""
         sizes = [self.rng.choice((0, 5, 500)) for _ in range(self.rng.randrange(4))]
         return [(f"x-{self.rng.randrange(9)}", "y" * size) for size in sizes]
 
     def headers(self, number: int, pairs: Any, *flags: str) -> Iterator[bytes]:
-        """A block of headers, in one frame or several."""
+        """Yield a block of headers, in one frame or in two."""
         block = self.encoder.encode(pairs)
         cut = self.rng.randrange(len(block) + 1) if self.rng.random() < 0.3 else len(block)
         if cut == len(block):
@@ -98,11 +115,12 @@ class Peer:
             yield ContinuationFrame(number, block[cut:], flags=["END_HEADERS"]).serialize()
 
     def data(self, number: int, data: bytes, *flags: str) -> bytes:
+        """Return a DATA frame, which is sometimes padded."""
         padding = self.rng.choice((0, 0, 0, 7))
         return DataFrame(number, data, pad_length=padding, flags=[*flags, *["PADDED"] * bool(padding)]).serialize()
 
     def valid(self) -> None:
-        """Send anything that the RFC allows now."""
+        """Send random frames that the RFC allows now."""
         rng = self.rng
         if not self.open or rng.random() < 0.2:
             self.begin()
@@ -112,7 +130,8 @@ class Peer:
                 self.receive(b"".join(self.headers(number, [(":status", "103")])))
             self.receive(b"".join(self.headers(number, [*RESPONSE, *self.metadata()])))
             self.headed.add(number)
-        gone = rng.randrange(1, self.next_id, 2)  # perhaps closed already
+        # This stream may be closed already.
+        gone = rng.randrange(1, self.next_id, 2)
         text = message(rng.choice((0, 1, 300, 9000)))
         cut = rng.randrange(len(text))
         kind = rng.randrange(12)
@@ -127,6 +146,7 @@ class Peer:
         elif kind == 6:
             self.receive(PingFrame(0, b"12345678", flags=rng.choice(([], ["ACK"]))).serialize())
         elif kind == 7:
+            # The settings are the header table size, the limit on streams, the initial window, and an unknown one.
             settings = {rng.choice((1, 3, 4, 99)): rng.choice((1000, 4096, 70_000))}
             self.receive(SettingsFrame(0, settings=settings).serialize())
         elif kind == 8:
@@ -134,24 +154,29 @@ class Peer:
         elif kind == 9:
             self.receive(PriorityFrame(gone, depends_on=gone + 2).serialize())
         elif kind == 10:
+            # A frame of an unknown type must be ignored.
             self.receive(raw(0xBB, 0, rng.choice((0, gone)), b"any"))
         elif not self.is_client:
-            rng.choice(self.calls).cancel()  # the server may still send
+            # The client cancels a call, but this end does not notice and may still send on its stream.
+            rng.choice(self.calls).cancel()
         else:
             self.receive(GoAwayFrame(0, last_stream_id=0, error_code=rng.choice((0, 99))).serialize())
 
     def end(self, number: int) -> bytes:
-        """What ends the stream `number` in order. A request has ended with its last data."""
+        """Return the trailers that end a response. A request needs none, because its last DATA frame ends it."""
         if self.is_client:
             return b""
         return b"".join(self.headers(number, [("grpc-status", "0"), *self.metadata()], "END_STREAM"))
 
     async def frames(self) -> list[Frame]:
-        """What the connection has sent since the last time."""
+        """Wait until all held calls have started, and return the frames that the connection has sent since the last
+        time.
+        """
         held = self.connection._reader.held_calls
         while held is not None and held.frames:  # noqa: ASYNC110 - each round begins some
             await asyncio.sleep(0)
-        await asyncio.sleep(0)  # it batches its writes
+        # The connection writes its output in the next iteration of the event loop.
+        await asyncio.sleep(0)
         data = memoryview(bytes(self.wire.written).removeprefix(PREFACE))
         self.wire.written.clear()
         found = []
@@ -163,8 +188,9 @@ class Peer:
         return found
 
     async def check_alive(self) -> None:
-        """A new call works."""
+        """Check that a new call still works. Then abort the connection, and check that this ends all calls."""
         assert not self.wire.closed, self.connection.failure_reason
+        # Make the flow-control windows large enough for the answer. Setting 4 is the initial window of a stream.
         self.receive(SettingsFrame(0, settings={4: 70_000}).serialize())
         self.receive(WindowUpdateFrame(0, window_increment=1 << 20).serialize())
         await self.frames()
@@ -183,6 +209,7 @@ class Peer:
 
 @pytest.fixture(params=["client", "held client", "server"])
 def peer_of(request: pytest.FixtureRequest) -> Callable[[int], Peer]:
+    """A function that makes a `Peer` from a seed. The parameter is the role that the peer plays."""
     return lambda seed: Peer(random.Random(seed), "client" in request.param, "held" in request.param)
 
 
@@ -199,24 +226,29 @@ async def test_what_is_allowed_never_ends_the_connection(peer_of: Callable[[int]
 
 
 def _error_in(peer: Peer, number: int) -> bytes:
-    """A frame that is wrong on the open stream `number`."""
+    """Return a frame that is an error of only the open stream `number`."""
     if peer.rng.random() < 0.5:
+        # The stream's window would exceed 2^31 - 1.
         return WindowUpdateFrame(number, window_increment=(1 << 31) - 1).serialize()
-    return b"".join(peer.headers(number, [("x", "y")]))  # trailers must end the stream
+    # These trailers lack END_STREAM.
+    return b"".join(peer.headers(number, [("x", "y")]))
 
 
 async def test_an_error_in_a_call_ends_only_this_call(peer_of: Callable[[int], Peer]) -> None:
+    """Of two open calls, only the one that gets a bad frame is reset, and the connection goes on."""
     for seed in range(RUNS):
         peer = peer_of(seed)
         try:
             for _ in range(peer.rng.randrange(10)):
                 peer.valid()
-            other, number = peer.begin(), peer.begin()
+            other = peer.begin()
+            number = peer.begin()
             if not peer.is_client:
                 for each in (other, number):
                     peer.receive(b"".join(peer.headers(each, RESPONSE)) + peer.data(each, message(1)))
             await peer.frames()
-            broken, whole = peer.calls[-1], peer.calls[-2]
+            broken = peer.calls[-1]
+            whole = peer.calls[-2]
             peer.receive(_error_in(peer, number))
             resets = [each.stream_id for each in await peer.frames() if isinstance(each, RstStreamFrame)]
             assert resets == [number]
@@ -247,11 +279,14 @@ async def test_an_error_of_the_connection_ends_it_with_its_code(
 
 
 async def test_a_client_takes_no_message_before_the_response_headers() -> None:
-    peer, received = Peer(random.Random(1), is_client=False), list[bytes]()
+    """A server's DATA frame before its headers ends the call, and the message is not delivered."""
+    peer = Peer(random.Random(1), is_client=False)
+    received = list[bytes]()
     number = peer.begin()
     peer.calls[0].set_message_handler(received.append)
     peer.receive(DataFrame(number, message(5)).serialize())
-    assert (received, peer.calls[0].final_status is None) == ([], False)
+    assert received == []
+    assert peer.calls[0].final_status is not None
     peer.connection.connection_lost(None)
 
 
@@ -261,6 +296,7 @@ async def test_a_client_takes_no_message_before_the_response_headers() -> None:
     ids=["ORIGIN", "PRIORITY_UPDATE"],
 )
 async def test_an_extension_that_only_hyperframe_knows_is_ignored(peer_of: Callable[[int], Peer], frame: bytes) -> None:
+    """The connection survives extension frames that the frame parser may know, but that h2 does not handle."""
     peer = peer_of(0)
     peer.receive(frame)
     await peer.check_alive()

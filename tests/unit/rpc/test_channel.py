@@ -1,4 +1,8 @@
-"""The SDK's own channel against servers of grpc.aio: its states, its calls, and their errors."""
+"""The SDK's own gRPC `Channel`, mostly against a real server of grpc.aio: its states, its calls, and their errors.
+
+`Channel` has the interface of grpc.aio's channel. It uses one HTTP/2 connection at a time, `_connection`, and redials
+when that one ends. `eventually` polls a condition, and fails the test after a minute.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,13 @@ from tests.support.waiting import eventually
 LIMITS = Limits(message_bytes_max=1 << 30)
 
 
-class Peer:
-    """A server of grpc.aio. `Echo` repeats a request, unless that names a rule."""
+class GrpcServer:
+    """A server of grpc.aio on loopback, with three methods.
+
+    Echo returns its request. It first waits for `release` if that is b"hold", and fails if it is b"fail". `running`
+    counts its calls in progress, and `metadata` is that of its latest call. Count streams as many numbers as the
+    request says. Chat echoes a stream of messages, and fails at b"fail".
+    """
 
     def __init__(self) -> None:
         self.port = 0
@@ -81,16 +90,18 @@ class Peer:
 
 
 @pytest.fixture
-async def peer() -> AsyncIterator[Peer]:
-    found = Peer()
+async def peer() -> AsyncIterator[GrpcServer]:
+    found = GrpcServer()
     await found.start()
     yield found
-    await asyncio.sleep(0.05)  # grpcio 1.78 can crash if its server stops while a connection is closing
+    # grpcio 1.78 can crash if its server stops while a connection is closing.
+    await asyncio.sleep(0.05)
     await found.stop()
 
 
 @pytest.fixture
 async def open_channel() -> AsyncIterator[Callable[[str], Channel]]:
+    """A function that opens a channel to an address. The channels are closed after the test."""
     channels: list[Channel] = []
 
     def make(address: str) -> Channel:
@@ -107,21 +118,28 @@ def echo(channel: Channel) -> Callable[..., Awaitable[bytes]]:
 
 
 async def reach(channel: Channel, *states: ChannelState) -> None:
+    """Make the channel connect, and wait until it is in one of `states`."""
     async with asyncio.timeout(20):
         while (state := channel.get_state(try_to_connect=True)) not in states:
             await channel.wait_for_state_change(state)
 
 
-async def test_calls_wait_for_the_connection_and_carry_metadata(peer: Peer, open_channel: Any) -> None:
+async def wait_for(call: Awaitable[bytes]) -> bytes:
+    """Await a call. Wrapped in this coroutine, the call can run as a task."""
+    return await call
+
+
+async def test_calls_wait_for_the_connection_and_carry_metadata(peer: GrpcServer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     assert await echo(channel)(b"a", timeout=20, metadata=(("name", "value"),)) == b"a"
     assert channel.get_state() is READY
     assert peer.metadata["name"] == "value"
+    # These messages span many frames, which the three calls interleave.
     big = bytes(3 << 20)
     assert await asyncio.gather(*(echo(channel)(big) for _ in range(3))) == [big] * 3
 
 
-async def test_a_failed_call_tells_code_text_and_trailers(peer: Peer, open_channel: Any) -> None:
+async def test_a_failed_call_tells_code_text_and_trailers(peer: GrpcServer, open_channel: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as failed:
         await echo(open_channel(peer.address))(b"fail")
     assert failed.value.code() is grpc.StatusCode.NOT_FOUND
@@ -129,7 +147,8 @@ async def test_a_failed_call_tells_code_text_and_trailers(peer: Peer, open_chann
     assert ("why", "because") in tuple(failed.value.trailing_metadata())
 
 
-async def test_a_deadline_ends_the_call_here_and_there(peer: Peer, open_channel: Any) -> None:
+async def test_a_deadline_ends_the_call_here_and_there(peer: GrpcServer, open_channel: Any) -> None:
+    """A call that times out fails in the client, and its handler ends in the server."""
     channel = open_channel(peer.address)
     await echo(channel)(b"a")
     with pytest.raises(grpc.aio.AioRpcError) as failed:
@@ -138,16 +157,18 @@ async def test_a_deadline_ends_the_call_here_and_there(peer: Peer, open_channel:
     await eventually(lambda: not peer.running)
 
 
-async def test_a_missing_or_undecodable_response_fails_only_its_call(peer: Peer, open_channel: Any) -> None:
+async def test_a_missing_or_undecodable_response_fails_only_its_call(peer: GrpcServer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
+    # Count sends no message for b"0".
     with pytest.raises(grpc.aio.AioRpcError, match="the server sent no response"):
         await channel.unary_unary("/T/Count", bytes, bytes)(b"0")
+    # The deserializer `int` cannot parse the echoed b"a".
     with pytest.raises(grpc.aio.AioRpcError, match="cannot decode the response"):
         await channel.unary_unary("/T/Echo", bytes, int)(b"a")
     assert await echo(channel)(b"a") == b"a"
 
 
-async def test_calls_that_expire_while_the_channel_connects_are_never_sent(peer: Peer) -> None:
+async def test_calls_that_expire_while_the_channel_connects_are_never_sent(peer: GrpcServer) -> None:
     may_dial = asyncio.Event()
     channel = Channel(peer.address, LIMITS, before_dial=may_dial.wait)
     try:
@@ -157,12 +178,14 @@ async def test_calls_that_expire_while_the_channel_connects_are_never_sent(peer:
                 await call
         may_dial.set()
         assert await echo(channel)(b"a") == b"a"
+        # The successful call has the first stream id, so neither expired call has opened a stream.
         assert channel._connection._h2.highest_outbound_stream_id == 1
     finally:
         await channel.close()
 
 
-async def test_a_cancelled_call_ends_at_the_server(peer: Peer, open_channel: Any) -> None:
+async def test_a_cancelled_call_ends_at_the_server(peer: GrpcServer, open_channel: Any) -> None:
+    """Cancelling either the call or the task that awaits it ends the server's handler."""
     channel = open_channel(peer.address)
     by_task = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     by_call = channel.unary_unary("/T/Echo", bytes, bytes)(b"hold")
@@ -175,9 +198,11 @@ async def test_a_cancelled_call_ends_at_the_server(peer: Peer, open_channel: Any
     await eventually(lambda: not peer.running)
 
 
-async def test_streams(peer: Peer, open_channel: Any) -> None:
+async def test_streams(peer: GrpcServer, open_channel: Any) -> None:
+    """Streaming calls deliver their messages in order, and end with EOF, an error or a cancellation."""
     channel = open_channel(peer.address)
     assert [m async for m in channel.unary_stream("/T/Count", bytes, bytes)(b"3")] == [b"0", b"1", b"2"]
+    # A bidirectional stream ends normally after the client has finished writing.
     chat = channel.stream_stream("/T/Chat", bytes, bytes)()
     ended: list[Any] = []
     chat.add_done_callback(ended.append)
@@ -186,12 +211,14 @@ async def test_streams(peer: Peer, open_channel: Any) -> None:
     await chat.done_writing()
     assert await chat.read() is grpc.aio.EOF
     assert ended == [chat]
+    # The server's error is raised by `read`, and later writes are refused.
     failing = channel.stream_stream("/T/Chat", bytes, bytes)()
     await failing.write(b"fail")
     with pytest.raises(grpc.aio.AioRpcError, match="enough"):
         await failing.read()
     with pytest.raises(asyncio.InvalidStateError):
         await failing.write(b"late")
+    # Cancelling a stream interrupts a pending read.
     cancelled = channel.stream_stream("/T/Chat", bytes, bytes)()
     reading = asyncio.create_task(cancelled.read())
     await asyncio.sleep(0)
@@ -200,7 +227,7 @@ async def test_streams(peer: Peer, open_channel: Any) -> None:
         await reading
 
 
-async def test_the_channel_reconnects_and_says_why_it_cannot(peer: Peer, open_channel: Any) -> None:
+async def test_the_channel_reconnects_and_says_why_it_cannot(peer: GrpcServer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     await eventually(lambda: peer.running == 1)
@@ -209,7 +236,8 @@ async def test_the_channel_reconnects_and_says_why_it_cannot(peer: Peer, open_ch
         await holding
     assert broken.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
     await reach(channel, TRANSIENT_FAILURE)
-    await eventually(lambda: "refused" in channel.connect_error)  # the first attempt may have met the closing listener
+    # The first attempt may have met the closing listener, and failed with another error.
+    await eventually(lambda: "refused" in channel.connect_error)
     with pytest.raises(grpc.aio.AioRpcError, match="refused") as failed:
         await echo(channel)(b"a")
     assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -218,7 +246,8 @@ async def test_the_channel_reconnects_and_says_why_it_cannot(peer: Peer, open_ch
     assert await echo(channel)(b"a") == b"a"
 
 
-async def test_calls_beyond_the_servers_limit_wait_for_room(peer: Peer, open_channel: Any) -> None:
+async def test_calls_beyond_the_servers_limit_wait_for_room(peer: GrpcServer, open_channel: Any) -> None:
+    """The server allows three concurrent calls. The channel queues the rest of ten, and all succeed."""
     await peer.stop()
     peer.options = [("grpc.max_concurrent_streams", 3)]
     await peer.start()
@@ -232,11 +261,16 @@ async def test_calls_beyond_the_servers_limit_wait_for_room(peer: Peer, open_cha
 
 
 async def test_calls_that_wait_behind_a_refused_call_begin(open_channel: Any) -> None:
+    """A server that allows one call at a time refuses the first stream. All three calls still succeed.
+
+    The server is raftkv's own `Connection`, which echoes each request.
+    """
     refusals = [True]
 
     def accept() -> Connection:
         connection = Connection(Limits(calls_max=1), on_call=lambda call: call.set_message_handler(call.respond))
-        connection._reader.fast_path = None  # so that it asks only once for each call
+        # Without its fast path, the server asks `_refuses_calls` only once for each call.
+        connection._reader.fast_path = None
         connection._refuses_calls = lambda: bool(refusals and refusals.pop())
         return connection
 
@@ -250,8 +284,9 @@ async def test_calls_that_wait_behind_a_refused_call_begin(open_channel: Any) ->
 
 
 async def test_a_new_connection_takes_over_before_stream_ids_run_out(
-    peer: Peer, open_channel: Any, monkeypatch: pytest.MonkeyPatch
+    peer: GrpcServer, open_channel: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """With stream ids for only about five calls, 20 calls use several connections. A call on the first one survives."""
     monkeypatch.setattr("raftkv.rpc.connection.STREAM_ID_MAX", 9)
     channel = open_channel(peer.address)
     held = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
@@ -265,7 +300,7 @@ async def test_a_new_connection_takes_over_before_stream_ids_run_out(
 
 
 async def test_a_frozen_server_is_not_ready(open_channel: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel accepts connections for it."""
+    """The kernel accepts the TCP connection for a process that never answers. The channel does not count as ready."""
     monkeypatch.setattr(redialing, "CONNECT_TIMEOUT_S", 0.3)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         channel = open_channel(f"127.0.0.1:{mute.getsockname()[1]}")
@@ -275,6 +310,7 @@ async def test_a_frozen_server_is_not_ready(open_channel: Any, monkeypatch: pyte
 
 
 async def test_a_server_that_hangs_up_may_require_tls(open_channel: Any) -> None:
+    """If a server closes a plaintext connection at once, the channel's error suggests TLS as the cause."""
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         channel = open_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
         await reach(channel, READY, TRANSIENT_FAILURE)
@@ -282,9 +318,10 @@ async def test_a_server_that_hangs_up_may_require_tls(open_channel: Any) -> None
 
 
 async def test_an_address_that_is_silent_holds_up_no_other(
-    peer: Peer, open_channel: Any, monkeypatch: pytest.MonkeyPatch
+    peer: GrpcServer, open_channel: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody takes connections from the full backlog of the first address, as behind a firewall that drops packets."""
+    """A host's first address never answers. The channel uses the second long before the first attempt times out."""
+    # The kernel ignores connections to a socket whose backlog is full, as a firewall that drops packets does.
     silent = socket.socket(SECOND_FAMILY)
     silent.bind((SECOND_IP, peer.port))
     silent.listen(0)
@@ -305,7 +342,7 @@ async def test_an_address_that_is_silent_holds_up_no_other(
         each.close()
 
 
-async def test_a_closed_channel_ends_its_calls(peer: Peer, open_channel: Any) -> None:
+async def test_a_closed_channel_ends_its_calls(peer: GrpcServer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     await eventually(lambda: peer.running == 1)
@@ -317,7 +354,8 @@ async def test_a_closed_channel_ends_its_calls(peer: Peer, open_channel: Any) ->
         await echo(channel)(b"a")
 
 
-async def test_a_closed_channel_closes_its_earlier_connections_too(peer: Peer, open_channel: Any) -> None:
+async def test_a_closed_channel_closes_its_earlier_connections_too(peer: GrpcServer, open_channel: Any) -> None:
+    """A replaced connection stays open for its unfinished call, but only until the channel is closed."""
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     await eventually(lambda: peer.running == 1)
@@ -330,7 +368,8 @@ async def test_a_closed_channel_closes_its_earlier_connections_too(peer: Peer, o
         await holding
 
 
-async def test_calls_get_time_to_end_when_the_channel_is_closed(peer: Peer, open_channel: Any) -> None:
+async def test_calls_get_time_to_end_when_the_channel_is_closed(peer: GrpcServer, open_channel: Any) -> None:
+    """`close(20)` gives calls in flight 20 s of grace, so a call that finishes meanwhile gets its response."""
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     await eventually(lambda: peer.running == 1)
@@ -342,8 +381,13 @@ async def test_calls_get_time_to_end_when_the_channel_is_closed(peer: Peer, open
 
 
 @pytest.mark.parametrize("goes_away_first", [True, False])
-async def test_a_servers_goaway_does_not_end_the_grace(peer: Peer, open_channel: Any, goes_away_first: bool) -> None:
-    """A server that stops gracefully sends a GOAWAY, and still answers the calls that it has accepted."""
+async def test_a_servers_goaway_does_not_end_the_grace(
+    peer: GrpcServer, open_channel: Any, goes_away_first: bool
+) -> None:
+    """`close(30)` keeps waiting for a call in flight, whether the server's GOAWAY comes before or during the wait.
+
+    A server that stops gracefully sends a GOAWAY, and still answers the calls that it has accepted.
+    """
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     await eventually(lambda: peer.running == 1)
@@ -362,10 +406,13 @@ async def test_a_servers_goaway_does_not_end_the_grace(peer: Peer, open_channel:
 
 
 def test_an_event_loop_may_end_with_an_open_channel(recwarn: pytest.WarningsRecorder) -> None:
+    """`asyncio.run` returns although the channel was never closed, and no warning mentions raftkv."""
+
     async def main() -> None:
-        peer = Peer()
+        peer = GrpcServer()
         await peer.start()
         channel = Channel(peer.address, LIMITS)
+        # A new channel does not connect until it is used.
         assert channel.get_state() is not CONNECTING
         assert await echo(channel)(b"a") == b"a"
         await peer.stop()
@@ -374,12 +421,11 @@ def test_an_event_loop_may_end_with_an_open_channel(recwarn: pytest.WarningsReco
     assert not [str(each.message) for each in recwarn if "raftkv" in str(each.message)]
 
 
-async def wait_for(call: Awaitable[bytes]) -> bytes:
-    return await call
+async def test_a_connection_forgets_finished_calls_but_not_cancelled_ones(peer: GrpcServer) -> None:
+    """After 300 finished calls, h2 keeps few streams, and remembers only the cancelled one as closed.
 
-
-async def test_a_connection_forgets_finished_calls_but_not_cancelled_ones(peer: Peer) -> None:
-    """A response may still arrive for a cancelled call, and must not break the connection."""
+    A response may still arrive for a cancelled call, and must not break the connection.
+    """
     connection = await dial(peer.address, 20, LIMITS)
     try:
         cancelled = connection.open("/T/Echo", ())
@@ -389,6 +435,7 @@ async def test_a_connection_forgets_finished_calls_but_not_cancelled_ones(peer: 
             call.send(b"0")
             call.half_close()
             assert (await call.wait_end()).code is grpc.StatusCode.OK
+        # Closed streams are removed in batches, when there are more than `CLEANUP_THRESHOLD_MIN` (100).
         assert len(connection._h2.streams) <= CLEANUP_THRESHOLD_MIN + 2
         assert list(connection._h2._closed_streams) == [cancelled.stream_id]
     finally:

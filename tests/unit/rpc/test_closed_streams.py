@@ -1,4 +1,9 @@
-"""What a server's connection remembers of the calls that have ended."""
+"""What a server's connection remembers of the calls that have ended.
+
+The h2 library would record every closed stream in `_closed_streams`. raftkv's server records only streams that were
+reset, at most `SERVER_RESETS_KEPT` (200). It removes closed streams in batches, when it has more than
+`CLEANUP_THRESHOLD_MIN` (100). The server and the client are real, on loopback.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,10 @@ from tests.unit.rpc.raw_client import connected
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["respond", "refuse", "stream", "cancel"])
 async def test_memory_does_not_grow_with_the_number_of_calls(end: str) -> None:
+    """After 600 calls, the server remembers no finished call, and only the latest 200 cancelled ones.
+
+    Each call ends with a unary response, an error, a streamed response, or a cancellation by the client.
+    """
     served = []
 
     async def serve(call: Call) -> None:

@@ -1,4 +1,9 @@
-"""The log names clients whose connections broke, but no port scanner can flood it."""
+"""A server's log names the clients whose connections broke, but no port scanner can flood it.
+
+`DroppedConnectionLog` writes each pair of host and reason once per `PERIOD_S` (a minute), and at most `LINES_MAX` (10)
+lines in that time. The other tests use real servers on loopback. `client_of` starts one, and connects a client that can
+send any HTTP/2 frame. The handler `idle` keeps its call open.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ def test_each_reason_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -
     for port in range(100):
         log.add(f"10.0.0.1:{port}", "it speaks TLS")
     assert caplog.messages == ["raftkv: the connection from 10.0.0.1:0 was dropped: it speaks TLS"]
+    # Only 9 of these 100 different reasons still fit into the period, so 91 are suppressed.
     for number in range(100):
         log.add("10.0.0.2:1", f"reason {number}")
     assert len(caplog.messages) == LINES_MAX
@@ -43,6 +49,7 @@ def test_each_reason_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -
 async def test_who_connects_and_leaves_is_not_logged(
     sent: bytes, reason: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """A client that leaves at once, or after the HTTP/2 preface, is not logged. One that speaks another protocol is."""
     caplog.set_level(logging.DEBUG, "raftkv")
     server = Server({})
     port = await server.bind("127.0.0.1:0")
@@ -67,6 +74,7 @@ async def test_a_connection_that_breaks_with_calls_is_logged(caplog: pytest.LogC
     connection = await dial(f"127.0.0.1:{port}", 5.0)
     await connection.open(IDLE, ()).wait_for_response_headers()
     (theirs,) = server._connections
+    # Make the server's socket fail, as after a TCP reset.
     theirs._transport._force_close(ConnectionResetError("reset by peer"))
     await eventually(lambda: not server._connections)
     connection.abort("the test has ended")
@@ -80,6 +88,7 @@ async def test_a_connection_that_breaks_with_calls_is_logged(caplog: pytest.LogC
 async def test_an_error_that_the_client_reports_is_logged(
     sent: bytes, logged: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The text of a client's GOAWAY is logged with spaces for control characters, and is cut to 500 bytes."""
     async with client_of() as client:
         await client.send(GoAwayFrame(0, last_stream_id=0, error_code=3, additional_data=sent).serialize())
         client.writer.close()
@@ -89,7 +98,9 @@ async def test_an_error_that_the_client_reports_is_logged(
 
 
 async def test_headers_that_cannot_be_decoded_are_not_quoted(caplog: pytest.LogCaptureFixture) -> None:
-    block = b"\x7f" + b"\xff" * 12 + b"hunter2"  # an index that is too large, and what follows it
+    """The log omits the hpack library's error text, which may quote a secret from the header block."""
+    # The block begins with a table index that is too large, and the secret follows it.
+    block = b"\x7f" + b"\xff" * 12 + b"hunter2"
     async with client_of() as client:
         await client.send(HeadersFrame(1, block, flags=["END_HEADERS"]).serialize())
         await eventually(lambda: caplog.messages)

@@ -1,4 +1,7 @@
-"""Headers that are encoded and decoded from memory, against the library hpack, which does each anew."""
+"""raftkv's HPACK encoder and decoder cache their results, and must agree with the hpack library, which does not.
+
+The encoder caches single headers, at most `CACHE_ENTRIES_MAX` for all connections. The decoder caches whole blocks.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +29,15 @@ VALUES = [
 
 
 def headers(chance: random.Random) -> list[tuple[str, str]]:
+    """Return one to eight random headers."""
     return [(chance.choice(NAMES), chance.choice(VALUES)) for _ in range(chance.randrange(1, 9))]
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_what_is_encoded_decodes_to_the_same(seed: int) -> None:
-    chance, encoder, decoder = random.Random(seed), HeaderEncoder(), hpack.Decoder()
+    chance = random.Random(seed)
+    encoder = HeaderEncoder()
+    decoder = hpack.Decoder()
     for _ in range(100):
         sent = headers(chance)
         assert [tuple(each) for each in decoder.decode(encoder.encode(sent))] == sent
@@ -41,9 +47,14 @@ def test_what_is_encoded_decodes_to_the_same(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_remembered_blocks_follow_the_senders_table(seed: int) -> None:
-    """The same bytes mean other headers once the table has changed, also by a new size."""
-    chance, encoder = random.Random(seed), hpack.Encoder()
-    ours, theirs = HeaderDecoder(), hpack.Decoder()
+    """Repeated blocks decode as in the library, although the same bytes mean other headers once the table changes.
+
+    The sender mostly repeats four lists of headers. Now and then it replaces one, or resizes its dynamic table.
+    """
+    chance = random.Random(seed)
+    encoder = hpack.Encoder()
+    ours = HeaderDecoder()
+    theirs = hpack.Decoder()
     recent = [headers(chance) for _ in range(4)]
     for _ in range(500):
         if chance.random() < 0.02:
@@ -55,8 +66,10 @@ def test_remembered_blocks_follow_the_senders_table(seed: int) -> None:
 
 
 def test_a_block_that_is_known_is_not_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    encoder, decoder = HeaderEncoder(), HeaderDecoder()
-    encoder.encode([])  # the first block is longer than the others
+    encoder = HeaderEncoder()
+    decoder = HeaderDecoder()
+    # Skip the connection's first block, which also sets the table size and so differs from all later ones.
+    encoder.encode([])
     sent = [(":status", "200"), ("grpc-status", "0")]
     first = decoder.decode(encoder.encode(sent), raw=True)
     monkeypatch.delattr(hpack.Decoder, "decode")

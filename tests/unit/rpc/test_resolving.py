@@ -1,4 +1,8 @@
-"""Lookups of host names: one that hangs delays no other."""
+"""Lookups of host names: one that hangs delays no other.
+
+`resolve_host` returns a host's IP addresses. It calls `socket.getaddrinfo` in one thread per name, called raftkv-dns,
+and concurrent callers share that lookup. `dial(address, timeout)` resolves a host and connects to it.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +20,22 @@ from raftkv.rpc.resolving import resolve_host
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "[::1]", "fe80::1%lo"])
 async def test_an_address_is_its_own(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket, "getaddrinfo", None)  # no lookup is necessary
+    """An IP address resolves to itself, without a lookup."""
+    # Any lookup would now raise TypeError.
+    monkeypatch.setattr(socket, "getaddrinfo", None)
     assert await resolve_host(host) == [host.strip("[]")]
 
 
 async def test_a_name_that_does_not_resolve_says_so() -> None:
     with pytest.raises(OSError):
         await resolve_host("no-such-host.invalid")
+    # A label of a host name has at most 63 characters.
     with pytest.raises(OSError, match="is not a valid host name"):
         await resolve_host("a" * 64 + ".invalid")
 
 
 async def test_names_that_hang_hold_up_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While 80 callers wait for 40 names that hang, another name resolves, and its duplicate address is dropped."""
     released = threading.Event()
     asked: list[str] = []
 
@@ -49,7 +57,7 @@ async def test_names_that_hang_hold_up_nobody_else(monkeypatch: pytest.MonkeyPat
 
 
 async def test_nodes_with_the_same_host_name_are_dialled_at_the_same_time() -> None:
-    """They share one lookup, and each attempt must get all addresses that it has found."""
+    """Three concurrent dials share one lookup, and all connect, because each gets all addresses that it has found."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"localhost:{server.getsockname()[1]}"
         for dialled in await asyncio.gather(*(dial(address, 10.0) for _ in range(3))):
@@ -57,7 +65,10 @@ async def test_nodes_with_the_same_host_name_are_dialled_at_the_same_time() -> N
 
 
 async def test_an_ip_address_that_is_silent_leaves_time_for_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For example, the host also has an IPv6 address, and a firewall drops all that is sent there."""
+    """A dial reaches a host's second address although the first never answers. It times out if none answers.
+
+    For example, the host also has an IPv6 address, and a firewall drops all that is sent there.
+    """
     loop = asyncio.get_running_loop()
     sock_connect = loop.sock_connect
     silent = "127.0.0.2"
@@ -79,6 +90,7 @@ async def test_an_ip_address_that_is_silent_leaves_time_for_the_next_one(monkeyp
 
 
 async def test_a_thread_that_cannot_start_leaves_no_lookup_that_never_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lookup fails with OSError, and the next caller starts a new one instead of waiting for the failed one."""
     with monkeypatch.context() as patched:
 
         def start(_: threading.Thread) -> None:
@@ -92,6 +104,7 @@ async def test_a_thread_that_cannot_start_leaves_no_lookup_that_never_ends(monke
 
 
 def test_a_lookup_whose_loop_has_ended_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lookup that finishes after its event loop has closed still removes itself from the shared lookups."""
     released = threading.Event()
 
     def look_up(host: str, port: None, **_: Any) -> list[tuple[Any, ...]]:

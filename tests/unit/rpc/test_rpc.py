@@ -1,4 +1,12 @@
-"""gRPC on the event loop, against itself and against grpc.aio on either side. A fault ends a call, never the node."""
+"""raftkv's own gRPC, against itself and against grpc.aio on either side. A fault ends a call, never the node.
+
+Servers and clients are real, on loopback. Both ends see a call as a `Call`: `send` queues messages, `half_close` ends
+the client's side, `read` returns the next message or None at the end, and `wait_end` returns the status. A handler ends
+its call with OK by returning, and with an error by raising `CallStatus`.
+
+`connected` dials a connection, and the handler `echo` sends each message back. By default, a call's flow-control window
+is 16 MiB, and a connection pings a peer that has been silent for `keepalive_s`, and drops it after `ping_timeout_s`.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +31,7 @@ from tests.unit.rpc.raw_client import ECHO, connected, echo
 
 @asynccontextmanager
 async def serving(handlers: Mapping[str, Handler], limits: Limits = NODE_TO_NODE_LIMITS) -> AsyncIterator[str]:
+    """Start a server with these handlers, by path, and yield its address."""
     server = Server(handlers, limits)
     address = f"127.0.0.1:{own_port()}"
     await server.bind(address)
@@ -37,6 +46,7 @@ async def serving(handlers: Mapping[str, Handler], limits: Limits = NODE_TO_NODE
 async def calling(
     handler: Handler, metadata: Metadata = (), limits: Limits = NODE_TO_NODE_LIMITS
 ) -> AsyncIterator[Call]:
+    """Start a server with one handler, and yield the client's side of a call to it. `limits` are the client's."""
     async with serving({ECHO: handler}) as address, connected(address, limits) as connection:
         yield connection.open(ECHO, metadata)
 
@@ -56,6 +66,7 @@ async def test_messages_come_whole_and_in_order() -> None:
 
 
 async def test_more_than_a_window_waits_until_it_is_read() -> None:
+    """A client that sends three windows of data is blocked until the handler reads, and is then told so."""
     parts = 3 * NODE_TO_NODE_LIMITS.call_window_bytes // (1 << 20)
     reading = asyncio.Event()
     seen = []
@@ -82,6 +93,7 @@ async def test_more_than_a_window_waits_until_it_is_read() -> None:
 
 
 async def test_messages_can_be_handed_on_as_they_arrive() -> None:
+    """With `set_message_handler`, a callback gets all messages in order, and `read` only reports the end."""
     seen: list[bytes] = []
 
     async def direct(call: Call) -> None:
@@ -99,6 +111,10 @@ async def test_messages_can_be_handed_on_as_they_arrive() -> None:
 
 @pytest.mark.parametrize("at_once", [True, False])
 async def test_messages_are_fed_as_they_arrive_and_wait_in_order_behind_one_that_is_left(at_once: bool) -> None:
+    """`read_until_declined` passes messages to a callback, and returns the first one that the callback declines.
+
+    Later messages wait until the handler calls it again. With `at_once`, they are sent before the handler has started.
+    """
     taken: list[bytes] = []
     left: list[bytes | None] = []
     go_on = asyncio.Event()
@@ -133,6 +149,7 @@ async def test_messages_are_fed_as_they_arrive_and_wait_in_order_behind_one_that
 
 
 async def test_who_leaves_what_he_is_fed_holds_the_sender_up() -> None:
+    """Messages behind a declined one keep their share of the window, so 200 kB do not get through a 64 KiB window."""
     limits = Limits(call_window_bytes=1 << 16)
 
     async def feed(call: Call) -> None:
@@ -157,15 +174,17 @@ async def test_metadata_and_a_status_with_any_text_arrive() -> None:
 
     async with calling(refuse, [("who", "n7")]) as call:
         ended = await call.wait_end()
-        assert (ended.code, ended.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "nicht für n7: 100 %\n")
+        assert ended.code == grpc.StatusCode.FAILED_PRECONDITION
+        assert ended.reason == "nicht für n7: 100 %\n"
         assert ("why", "1") in ended.trailers
-        await call.wait_for_response_headers()  # returns at the end of the call too
+        # This also returns for a call that has ended without separate response headers.
+        await call.wait_for_response_headers()
         with pytest.raises(CallStatus):
             await call.read()
 
 
 async def test_only_what_must_be_is_percent_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """grpc-js shows the text as it is on the wire."""
+    """A status text is encoded only at "%" and outside printable ASCII, because grpc-js shows it undecoded."""
     sent: list[tuple[str, str]] = []
 
     async def refuse(call: Call) -> None:
@@ -186,7 +205,10 @@ async def test_only_what_must_be_is_percent_encoded(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_status_fits_into_what_clients_accept() -> None:
-    """Go and Node refuse headers with line feeds, and gRPC's C core refuses long ones."""
+    """A 50 kB status text is shortened, and control characters in a trailer become spaces, so grpc.aio accepts both.
+
+    Go and Node refuse headers with line feeds, and gRPC's C core refuses long ones.
+    """
 
     async def refuse(call: Call) -> None:
         raise CallStatus(grpc.StatusCode.ABORTED, "long " * 10_000, [("why", "a\nb\0ü")])
@@ -205,6 +227,8 @@ async def test_an_unknown_method_is_unimplemented() -> None:
 
 @pytest.mark.parametrize("direct", [False, True])
 async def test_a_handler_that_fails_ends_its_call_and_nothing_else(direct: bool) -> None:
+    """An exception in a handler, or in its message callback (`direct`), fails only that call. Its text is not sent."""
+
     def broken(message: bytes) -> None:
         raise ValueError("no such kind")
 
@@ -260,13 +284,16 @@ async def test_a_lost_connection_ends_its_calls_on_both_sides() -> None:
         connection.abort("cut")
         assert (await call.wait_end()).code is grpc.StatusCode.UNAVAILABLE
         assert (await theirs.wait_end()).code is grpc.StatusCode.UNAVAILABLE
-        late = connection.open(ECHO, ())  # the server has not noticed it yet
+        # A call on the dead connection fails with the same reason, and sending or cancelling it raises nothing.
+        late = connection.open(ECHO, ())
         late.send(b"x")
         assert (await late.wait_end()).reason == "cut"
         late.cancel()
 
 
 async def test_a_caller_that_cannot_take_an_answer_ends_its_call_and_nothing_else() -> None:
+    """An exception in the client's message callback fails that call, and cancels it in the server. Others go on."""
+
     def broken(message: bytes) -> None:
         raise ValueError("no such kind")
 
@@ -294,6 +321,8 @@ async def test_a_caller_that_cannot_take_an_answer_ends_its_call_and_nothing_els
 
 
 async def test_grpc_can_call_us() -> None:
+    """A grpc.aio client exchanges messages, metadata and errors with our server."""
+
     async def strict(call: Call) -> None:
         if call.headers.get("key") != "7":
             raise CallStatus(grpc.StatusCode.INVALID_ARGUMENT, "key: ü")
@@ -311,7 +340,8 @@ async def test_grpc_can_call_us() -> None:
         refused = method(metadata=(("key", "8"),))
         with pytest.raises(grpc.aio.AioRpcError) as failure:
             await refused.read()
-        assert (failure.value.code(), failure.value.details()) == (grpc.StatusCode.INVALID_ARGUMENT, "key: ü")
+        assert failure.value.code() == grpc.StatusCode.INVALID_ARGUMENT
+        assert failure.value.details() == "key: ü"
         unknown: Any = channel.unary_unary("/test.Echo/Nothing")
         with pytest.raises(grpc.aio.AioRpcError) as failure:
             await unknown(b"")
@@ -319,6 +349,8 @@ async def test_grpc_can_call_us() -> None:
 
 
 async def test_we_can_call_grpc() -> None:
+    """Our client exchanges messages, metadata and errors with a grpc.aio server."""
+
     async def method(request_iterator: object, context: Any) -> None:
         if dict(context.invocation_metadata())["key"] != "7":
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, "key: ü")
@@ -339,7 +371,8 @@ async def test_we_can_call_grpc() -> None:
             call.half_close()
             assert await call.read() is None
             refused = await connection.open(ECHO, [("key", "8")]).wait_end()
-            assert (refused.code, refused.reason) == (grpc.StatusCode.PERMISSION_DENIED, "key: ü")
+            assert refused.code == grpc.StatusCode.PERMISSION_DENIED
+            assert refused.reason == "key: ü"
             unknown = await connection.open("/test.Echo/Nothing", ()).wait_end()
             assert unknown.code is grpc.StatusCode.UNIMPLEMENTED
     finally:
@@ -362,6 +395,7 @@ async def test_who_does_not_speak_http2_is_sent_away_and_others_are_served(garba
         host, port = address.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(garbage)
+        # This loop ends when the server closes the connection.
         while await reader.read(65_536):
             pass
         writer.close()
@@ -374,14 +408,17 @@ async def test_who_does_not_speak_http2_is_sent_away_and_others_are_served(garba
 async def test_a_message_that_is_too_long_is_refused_by_its_length() -> None:
     async with calling(echo) as call:
         await call.wait_for_response_headers()
+        # Send only the prefix of a message, which announces one byte more than is allowed.
         call.unsent += (NODE_TO_NODE_LIMITS.message_bytes_max + 1).to_bytes(5, "big")
         call._connection.send_pending(call)
         assert (await call.wait_end()).code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 async def test_another_content_type_is_refused() -> None:
+    """A request without gRPC's content type gets the HTTP status 415, and a gRPC call beside it goes on."""
     async with serving({ECHO: echo}) as address, connected(address) as connection:
         call = connection.open(ECHO, ())
+        # `open` always sends the content type, so build this call by hand.
         plain = connection._h2.get_next_available_stream_id()
         headers = [(":method", "POST"), (":scheme", "http"), (":path", ECHO), (":authority", "x")]
         connection._calls[plain] = other = Call(connection, plain, {}, 1 << 20)
@@ -394,7 +431,8 @@ async def test_another_content_type_is_refused() -> None:
 
 async def test_who_falls_silent_is_given_up() -> None:
     impatient = Limits(keepalive_s=0.05, ping_timeout_s=0.05)
-    with socket.create_server(("127.0.0.1", 0)) as frozen:  # the kernel accepts the connection, but no process answers
+    # The kernel accepts the connection, but no process answers.
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
         async with connected(f"127.0.0.1:{frozen.getsockname()[1]}", impatient) as connection:
             ended = await connection.open(ECHO, ()).wait_end()
             assert ended.code is grpc.StatusCode.UNAVAILABLE
@@ -402,15 +440,22 @@ async def test_who_falls_silent_is_given_up() -> None:
 
 
 async def test_checks_bring_the_ping_forward_and_do_not_postpone_its_timeout() -> None:
+    """`check_alive` pings at once instead of after 1,000 s. Calling it again and again does not restart the timeout."""
     limits = Limits(keepalive_s=1000, ping_timeout_s=0.3)
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         async with connected(f"127.0.0.1:{frozen.getsockname()[1]}", limits) as connection:
             call = connection.open(ECHO, ())
-            await eventually(lambda: connection.check_alive() or call.final_status is not None)
+
+            def check_again() -> bool:
+                connection.check_alive()
+                return call.final_status is not None
+
+            await eventually(check_again)
             assert "ping" in call.final_status.reason
 
 
 async def test_a_round_trip_is_not_measured_with_the_loops_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A ping's round trip is above zero even if the loop's clock stands still, as uvloop's does for a millisecond."""
     loop = asyncio.get_running_loop()
     async with calling(echo, limits=Limits(keepalive_s=1000)) as call:
         round_trips: asyncio.Queue[float] = asyncio.Queue()
@@ -423,6 +468,7 @@ async def test_a_round_trip_is_not_measured_with_the_loops_clock(monkeypatch: py
 
 
 async def test_a_process_that_was_held_up_looks_into_its_socket_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When a ping's timeout fires, the connection waits briefly for an answer that may already be in its socket."""
     async with calling(echo, limits=Limits(keepalive_s=0.05, ping_timeout_s=30)) as call:
         await call.wait_for_response_headers()
         connection = call._connection
@@ -435,7 +481,8 @@ async def test_a_process_that_was_held_up_looks_into_its_socket_first(monkeypatc
 
         monkeypatch.setattr(connection._h2, "ping", noting)
         await pinged.wait()
-        connection._pings.check()  # as if this process had not read anything for a second
+        # Fire the timeout before the answer has been read, as if this process had been frozen since the ping.
+        connection._pings.check()
         assert call.final_status is None
         call.send(b"x")
         assert await call.read() == b"x"
@@ -443,6 +490,7 @@ async def test_a_process_that_was_held_up_looks_into_its_socket_first(monkeypatc
 
 @pytest.mark.slow
 async def test_who_is_quiet_but_answers_pings_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An idle call still works after five keepalive pings."""
     async with calling(echo, limits=Limits(keepalive_s=0.02, ping_timeout_s=0.5)) as call:
         connection = call._connection
         asked: asyncio.Queue[bytes] = asyncio.Queue()

@@ -1,4 +1,9 @@
-"""Method handlers as generated code registers them, called by grpc.aio and by hand-made frames."""
+"""`MethodServer` serves handlers in the style of grpc.aio, to clients of grpc.aio and to hand-made frames.
+
+The server and all clients are real, on loopback. `dial` opens raftkv's own low-level connection, on which a test can
+send any metadata. `failure` awaits a call that must fail and returns its error, and `trailers` returns that error's
+trailers as a dict. `eventually` polls a condition. A test that only waits for an event fails by its timeout.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ MAKERS: dict[str, Callable[..., grpc.RpcMethodHandler[Any, Any]]] = {
 
 @asynccontextmanager
 async def serving(limits: Limits = LIMITS, **handlers: Any) -> AsyncIterator[tuple[MethodServer, str]]:
-    """Serve the handler `unary_x=` as /t.T/x, and so on."""
+    """Yield a server and its address. The argument `unary_x`, `stream_x` or `bidi_x` is the handler of /t.T/x."""
     server = MethodServer({}, limits)
     made = {}
     for name, handler in handlers.items():
@@ -61,7 +66,7 @@ async def echo(request: bytes, context: Context) -> bytes:
     return request
 
 
-class Endless:
+class EndlessHandler:
     """A handler that waits for ever and records how it ended."""
 
     def __init__(self) -> None:
@@ -119,7 +124,8 @@ async def test_metadata_and_deadline_are_known() -> None:
     assert seen[0] == ("me", None)
     remaining = seen[1][1]
     assert remaining is not None
-    assert 50 < remaining <= 102  # gRPC rounds it up
+    # gRPC's client rounds the timeout of 100 s up.
+    assert 50 < remaining <= 102
 
 
 async def test_a_status_carries_its_text_and_trailers() -> None:
@@ -135,7 +141,8 @@ async def test_a_status_carries_its_text_and_trailers() -> None:
         grpc.aio.insecure_channel(address) as channel,
     ):
         error = await failure(channel.unary_unary("/t.T/refuse")(b""))
-        assert (error.code(), error.details()) == (grpc.StatusCode.OUT_OF_RANGE, "zu groß: 100 %")
+        assert error.code() == grpc.StatusCode.OUT_OF_RANGE
+        assert error.details() == "zu groß: 100 %"
         assert trailers(error)["why"] == "size"
         call = channel.unary_stream("/t.T/some")(b"")
         assert await call.read() == b"one"
@@ -143,6 +150,8 @@ async def test_a_status_carries_its_text_and_trailers() -> None:
 
 
 async def test_what_a_handler_fails_with_is_its_calls_status_only() -> None:
+    """An unexpected exception fails only its own call, and the status names the exception's class but not its text."""
+
     async def fail(request: bytes, context: Context) -> bytes:
         raise ValueError("of no use")
 
@@ -157,6 +166,7 @@ async def test_what_a_handler_fails_with_is_its_calls_status_only() -> None:
 
 
 async def test_what_is_not_there_or_not_understood_is_said() -> None:
+    """An unknown method, a compressed request and a request above the size limit each get a status that says so."""
     async with serving(unary_echo=echo) as (_, address), grpc.aio.insecure_channel(address) as channel:
         assert (await failure(channel.unary_unary("/t.T/nothing")(b""))).code() is grpc.StatusCode.UNIMPLEMENTED
         zipped = channel.unary_unary("/t.T/echo")(b"x" * 1000, compression=grpc.Compression.Gzip)
@@ -166,7 +176,8 @@ async def test_what_is_not_there_or_not_understood_is_said() -> None:
         large = await failure(channel.unary_unary("/t.T/echo")(b"x" * (LIMITS.message_bytes_max + 1)))
         assert large.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert large.details() == "grpc: received message larger than max (1048577 vs. 1048576)"
-        whole = b"x" * LIMITS.message_bytes_max  # sixteen windows
+        # A message of exactly the limit passes, although it is sixteen times the call's window.
+        whole = b"x" * LIMITS.message_bytes_max
         assert await channel.unary_unary("/t.T/echo")(whole) == whole
 
 
@@ -174,7 +185,8 @@ async def test_what_is_not_there_or_not_understood_is_said() -> None:
 
 
 async def test_the_server_keeps_to_the_deadline_by_itself() -> None:
-    endless = Endless()
+    """The server cancels a handler after the grpc-timeout of 50 ms, although this client never cancels the call."""
+    endless = EndlessHandler()
     async with serving(unary_wait=endless) as (_, address):
         caller = await dial(address, 5.0)
         call = caller.open("/t.T/wait", [("grpc-timeout", "50m")])
@@ -186,6 +198,7 @@ async def test_the_server_keeps_to_the_deadline_by_itself() -> None:
 
 @pytest.mark.parametrize("text", ["", "5", "S", "-1S", "1x", "123456789S", "1.5S", "٣S"])
 async def test_a_deadline_that_is_none_is_refused(text: str) -> None:
+    """A grpc-timeout is refused unless it is one to eight ASCII digits and a known unit."""
     async with serving(unary_echo=echo) as (_, address):
         caller = await dial(address, 5.0)
         call = caller.open("/t.T/echo", [("grpc-timeout", text)])
@@ -197,7 +210,8 @@ async def test_a_deadline_that_is_none_is_refused(text: str) -> None:
 
 
 async def test_who_leaves_a_call_ends_it() -> None:
-    endless = Endless()
+    """A client's cancellation cancels the handler."""
+    endless = EndlessHandler()
     async with serving(unary_wait=endless) as (_, address), grpc.aio.insecure_channel(address) as channel:
         call = channel.unary_unary("/t.T/wait")(b"")
         await endless.began.wait()
@@ -206,7 +220,8 @@ async def test_who_leaves_a_call_ends_it() -> None:
 
 
 async def test_who_is_gone_leaves_all_his_calls() -> None:
-    waits = [Endless(), Endless()]
+    """A lost connection cancels the handlers of all its calls."""
+    waits = [EndlessHandler(), EndlessHandler()]
     async with serving(unary_a=waits[0], bidi_b=waits[1]) as (_, address):
         caller = await dial(address, 5.0)
         for name in ("a", "b"):
@@ -219,6 +234,7 @@ async def test_who_is_gone_leaves_all_his_calls() -> None:
 
 
 async def test_who_reads_or_writes_for_a_client_that_is_gone_is_told() -> None:
+    """A handler that ignores its cancellation gets ClientGone from both `read` and `write`."""
     told: list[str] = []
     gone = asyncio.Event()
 
@@ -278,7 +294,8 @@ async def test_a_server_that_stops_answers_what_is_under_way_and_takes_no_more()
 
 
 async def test_a_server_that_stops_waits_no_longer_than_told() -> None:
-    endless = Endless()
+    """After its grace period of 50 ms, `stop` cancels a handler that is still running."""
+    endless = EndlessHandler()
     async with serving(unary_wait=endless) as (server, address), grpc.aio.insecure_channel(address) as channel:
         call = channel.unary_unary("/t.T/wait")(b"")
         await endless.began.wait()
@@ -290,8 +307,8 @@ async def test_a_server_that_stops_waits_no_longer_than_told() -> None:
 # --- hostile clients --------------------------------------------------------------------------------------------------
 
 
-class Raw:
-    """A client that can send anything, and reads only on request."""
+class RawClient:
+    """An h2 client with huge flow-control windows, which can send invalid headers, and reads only on request."""
 
     def __init__(self) -> None:
         config = H2Configuration(
@@ -314,13 +331,14 @@ class Raw:
         await self.writer.drain()
 
     def call(self, path: bytes, message: bytes, extra: tuple[tuple[bytes, bytes], ...] = ()) -> None:
+        """Queue a complete unary request, with the `extra` headers."""
         number = self.h2.get_next_available_stream_id()
         head = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", path), (b":authority", b"x")]
         self.h2.send_headers(number, [*head, (b"content-type", b"application/grpc"), *extra])
         self.h2.send_data(number, len(message).to_bytes(5, "big") + message, end_stream=True)
 
     async def events(self) -> list[Event]:
-        """Read until there are events, and return them."""
+        """Read once from the socket, and return the resulting events."""
         data = await self._reader.read(1 << 16)
         assert data, "the connection was dropped"
         found = self.h2.receive_data(data)
@@ -328,7 +346,7 @@ class Raw:
         return found
 
     async def to_the_end(self) -> list[Event]:
-        """All events until the server closes the connection."""
+        """Return all events until the server closes the connection."""
         found: list[Event] = []
         with contextlib.suppress(OSError):
             while data := await self._reader.read(1 << 16):
@@ -342,6 +360,7 @@ class Raw:
 
 
 async def test_a_client_that_reads_no_answers_is_not_read() -> None:
+    """The server stops reading requests while unread answers fill the socket, and resumes once they are read."""
     served = 0
 
     async def large(request: bytes, context: Context) -> bytes:
@@ -351,16 +370,16 @@ async def test_a_client_that_reads_no_answers_is_not_read() -> None:
 
     calls = 500  # 31 MB of answers
     async with serving(replace(LIMITS, window_bytes=1 << 30), unary_large=large) as (server, address):
-        raw = Raw()
+        raw = RawClient()
         await raw.connect(address)
-        for _ in range(2):  # sent all at once, they might be read in one go
+        # Send the requests in two halves. The server might read them in one go if they came all at once.
+        for _ in range(2):
             for _ in range(calls // 2):
                 raw.call(b"/t.T/large", b"")
                 raw.writer.write(raw.h2.data_to_send())
             before = -1
-            while before != served or not all(
-                one.is_paused for one in server._connections
-            ):  # until the sockets are full
+            # Wait until the socket is full, and the server serves no more calls.
+            while before != served or not all(one.is_paused for one in server._connections):
                 before = served
                 await asyncio.sleep(0.05)
         assert served < calls
@@ -374,12 +393,14 @@ async def test_a_client_that_reads_no_answers_is_not_read() -> None:
 
 
 async def test_who_floods_with_pings_and_reads_no_answer_is_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server drops a connection once the unread answers to its pings exceed `UNREAD_BYTES_MAX`."""
     monkeypatch.setattr(connection, "WRITE_BUFFER_BYTES", 1 << 14)
     monkeypatch.setattr(connection, "UNREAD_BYTES_MAX", 1 << 16)
     async with serving(replace(LIMITS, stops_reading_when_blocked=False), unary_echo=echo) as (server, address):
-        raw = Raw()
+        raw = RawClient()
         await raw.connect(address)
         await eventually(lambda: server._connections)
+        # These are 10,000 PING frames. The loop below ends only when the server has dropped the connection.
         flood = b"".join((b"\0\0\x08\x06\0\0\0\0\0" + b"raftkv??",) * 10_000)
         while server._connections:
             raw.writer.write(flood)
@@ -390,13 +411,15 @@ async def test_who_floods_with_pings_and_reads_no_answer_is_sent_away(monkeypatc
 
 
 async def test_who_pings_too_often_is_told_and_sent_away() -> None:
+    """The server tolerates two pings that come too early, and answers the third with gRPC's GOAWAY for that case."""
     async with serving(replace(LIMITS, ping_interval_min_s=60), unary_echo=echo) as (_, address):
-        raw = Raw()
+        raw = RawClient()
         await raw.connect(address)
         for _ in range(3):
             raw.h2.ping(b"12345678")
             await raw.send()
-            raw.call(b"/t.T/echo", b"x")  # with an answer in between it is no flood
+            # Pings do not count as too early if the server has sent data in between.
+            raw.call(b"/t.T/echo", b"x")
             await raw.send()
             while not any(isinstance(each, PingAckReceived) for each in await raw.events()):
                 pass
@@ -404,6 +427,7 @@ async def test_who_pings_too_often_is_told_and_sent_away() -> None:
             raw.h2.ping(b"12345678")
         await raw.send()
         ends = [each for each in await raw.to_the_end() if isinstance(each, ConnectionTerminated)]
+        # The error code 11 is ENHANCE_YOUR_CALM.
         assert [(each.error_code, each.additional_data) for each in ends] == [(11, b"too_many_pings")]
         await raw.drop()
 
@@ -413,7 +437,7 @@ async def test_who_pings_too_often_is_told_and_sent_away() -> None:
 )
 async def test_headers_that_are_nonsense_harm_nobody_else(extra: tuple[tuple[bytes, bytes], ...]) -> None:
     async with serving(unary_echo=echo) as (_, address), grpc.aio.insecure_channel(address) as channel:
-        raw = Raw()
+        raw = RawClient()
         await raw.connect(address)
         raw.call(b"/t.T/echo", b"x", extra)
         await raw.send()
@@ -433,18 +457,24 @@ async def test_a_call_without_a_request_is_refused() -> None:
 
 @pytest.mark.parametrize("window", [16, 1 << 20])
 async def test_a_call_that_ends_in_the_same_breath_ends_nothing_else(window: int) -> None:
-    """h2 has already closed the stream when its first event is handled."""
+    """Calls that are reset in the same read as their other frames do not break the connection.
+
+    h2 has already closed such a stream when the server handles its first event. With a window of 16 bytes, the first
+    call's answer is still waiting to be sent.
+    """
 
     async def answer(request: bytes, context: Context) -> bytes:
         return bytes(1000)
 
     async with serving(unary_a=answer) as (_, address):
-        raw = Raw()
+        raw = RawClient()
         raw.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
         await raw.connect(address)
         raw.call(b"/t.T/a", b"")
         await raw.send()
         raw.h2.receive_data(await raw._reader.read(1 << 16))
+        # These frames arrive together: a window update, a large request, an unknown method and an unsupported encoding,
+        # each followed by a reset.
         raw.h2.increment_flow_control_window(100, 1)
         raw.h2.reset_stream(1)
         raw.call(b"/t.T/a", b"x" * (LIMITS.message_bytes_max >> 6))
@@ -453,6 +483,7 @@ async def test_a_call_that_ends_in_the_same_breath_ends_nothing_else(window: int
             raw.call(path, b"", extra)
             raw.h2.reset_stream(raw.h2.highest_outbound_stream_id)
         await raw.send()
+        # A last call must still get its whole answer, which is 1,000 bytes and a prefix of 5.
         raw.call(b"/t.T/a", b"")
         number = raw.h2.highest_outbound_stream_id
         raw.h2.increment_flow_control_window(1000, number)
@@ -467,13 +498,17 @@ async def test_a_call_that_ends_in_the_same_breath_ends_nothing_else(window: int
 
 
 async def assert_safe_to_retry(call: Any) -> None:
+    """Check that a streaming call fails with RESOURCE_EXHAUSTED, and with the trailer that says it was not executed."""
     error = await failure(call.read())
-    assert (error.code(), trailers(error)[methods.EXECUTED_TRAILER]) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "no")
+    assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert trailers(error)[methods.EXECUTED_TRAILER] == "no"
 
 
 async def test_a_stream_beyond_the_limit_is_refused_until_another_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a limit of one stream, a second is refused. After the first is cancelled, a new one is accepted."""
     monkeypatch.setattr(methods, "STREAMS_MAX", 1)
-    first, second = Endless(), Endless()
+    first = EndlessHandler()
+    second = EndlessHandler()
     async with serving(bidi_a=first, bidi_b=second) as (_, address), grpc.aio.insecure_channel(address) as channel:
         for path, handler in (("/t.T/a", first), ("/t.T/b", second)):
             accepted = channel.stream_stream(path)()
@@ -484,8 +519,11 @@ async def test_a_stream_beyond_the_limit_is_refused_until_another_ends(monkeypat
 
 
 async def test_the_oldest_unfinished_request_is_preempted() -> None:
+    """When unfinished requests exceed the server's memory limit, the oldest is refused and the newest goes on."""
     async with serving(unary_echo=echo) as (server, address), grpc.aio.insecure_channel(address) as channel:
+        # Allow only 1 byte for requests. A call counts against that limit even before its message arrives.
         server.buffers = buffers = Buffers(1, 1 << 30, 0)
+        # Opening the unary method as a stream sends the headers, but no request yet.
         older = channel.stream_stream("/t.T/echo")(timeout=20)
         await eventually(lambda: buffers.incoming.bytes)
         newer = channel.stream_stream("/t.T/echo")()

@@ -1,4 +1,8 @@
-"""A second `close()` detaches asyncio's TLS transport, whose `abort()` then does nothing or, on 3.11.2, raises."""
+"""A TLS connection that has two reasons to close can still be aborted.
+
+A second `close()` detaches asyncio's TLS transport, whose `abort()` then does nothing or, on Python 3.11.2, raises. So
+`Connection` must close its transport only once.
+"""
 
 import asyncio
 import socket
@@ -13,16 +17,23 @@ from tests.support.waiting import eventually
 
 
 def fail(connection):
+    """Close the connection as after a protocol error."""
     connection._close_with_error(ErrorCodes.PROTOCOL_ERROR, "a bad frame")
 
 
 @pytest.mark.parametrize("steps", [(fail, Connection.go_away), (Connection.go_away, fail)])
 async def test_a_connection_that_closes_for_two_reasons_can_be_aborted(tmp_path, steps):
+    """After an error and a graceful close in either order, `abort` closes the socket.
+
+    The peer never answers the TLS shutdown, which would otherwise keep the socket open for an hour.
+    """
     files, _ = cluster_certificates(tmp_path, "127.0.0.1")
-    serving, calling = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    calling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     serving.load_cert_chain(files.cert, files.key)
     calling.load_verify_locations(files.ca)
-    loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
+    loop = asyncio.get_running_loop()
+    (ours, theirs) = socket.socketpair()
     connection = Connection(Limits(), on_call=lambda call: None)
     _, silent_peer = await asyncio.gather(
         loop.connect_accepted_socket(lambda: connection, ours, ssl=serving, ssl_shutdown_timeout=3600),
@@ -32,4 +43,5 @@ async def test_a_connection_that_closes_for_two_reasons_can_be_aborted(tmp_path,
         for step in steps:
             step(connection)
         connection.abort("the server stops")
+        # A closed socket has the descriptor -1.
         await eventually(lambda: ours.fileno() == -1)
