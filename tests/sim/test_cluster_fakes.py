@@ -101,6 +101,17 @@ def test_an_unsynced_write_is_visible_but_may_be_lost_until_the_next_sync() -> N
         outcomes.add(disk.visible.hard_state.commit)
     assert outcomes == {0, 1}
 
+    # The next synced write, even an empty one, makes the unsynced write durable.
+    scheduler = Scheduler()
+    disk = SimDisk(scheduler, Random(0), CONF)
+    write(disk, 1, [])
+    run(scheduler, 10)
+    write(disk, 1, [], sync=False)
+    run(scheduler, 10)
+    disk.write(lambda log: None, lambda: None, sync=True)
+    run(scheduler, 10)
+    assert disk.durable.hard_state.commit == 1
+
 
 def test_a_stalled_disk_completes_no_writes() -> None:
     scheduler = Scheduler()
