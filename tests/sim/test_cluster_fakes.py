@@ -224,6 +224,17 @@ def test_a_broken_stream_loses_its_last_messages_and_opens_again(seed: int) -> N
     assert sorted(wire.ends.breaks) == [(1, 2), (2, 1)]
 
 
+def test_a_broken_stream_loses_all_some_or_none_of_its_messages() -> None:
+    arrived_counts = set()
+    for seed in range(50):
+        wire = Wire(seed)
+        wire.send(1, 2)
+        wire.network.break_stream(1, 2)
+        wire.run(100)
+        arrived_counts.add(len(wire.numbers()))
+    assert arrived_counts == {0, 1, 2}
+
+
 def test_without_a_stream_nothing_is_sent() -> None:
     wire = Wire()
     wire.network.break_stream(1, 2)
