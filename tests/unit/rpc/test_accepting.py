@@ -22,6 +22,7 @@ from raftkv.rpc import accepting, server
 from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.call import Call
 from raftkv.rpc.connection import Connection
+from raftkv.rpc.limits import Limits
 from raftkv.rpc.server import Server
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
@@ -33,7 +34,8 @@ HEALTH = "/test.Health/Check"
 @asynccontextmanager
 async def room_for(connections: int) -> AsyncIterator[tuple[Server, str]]:
     """Yield a server that allows this many connections, and its address. Only HEALTH is served beyond the limit."""
-    serving = Server({ECHO: echo, HEALTH: echo})
+    # The server sends no keepalive pings, which would also close a silent client's connection.
+    serving = Server({ECHO: echo, HEALTH: echo}, Limits(keepalive_s=3600))
     serving.connections_max = connections
     serving.served_when_full = frozenset((HEALTH,))
     address = f"127.0.0.1:{own_port()}"
