@@ -41,7 +41,12 @@ def test_what_is_encoded_decodes_to_the_same(seed: int) -> None:
     for _ in range(100):
         sent = headers(chance)
         assert [tuple(each) for each in decoder.decode(encoder.encode(sent))] == sent
-    assert len(header_codec._encoded_headers) <= header_codec.CACHE_ENTRIES_MAX
+
+
+def test_the_cache_of_encoded_headers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(header_codec, "_encoded_headers", {})
+    HeaderEncoder().encode(("x-number", str(number)) for number in range(2 * header_codec.CACHE_ENTRIES_MAX))
+    assert len(header_codec._encoded_headers) == header_codec.CACHE_ENTRIES_MAX
 
 
 @pytest.mark.slow
