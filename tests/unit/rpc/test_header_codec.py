@@ -77,5 +77,7 @@ def test_a_block_that_is_known_is_not_decoded_again(monkeypatch: pytest.MonkeyPa
     encoder.encode([])
     sent = [(":status", "200"), ("grpc-status", "0")]
     first = decoder.decode(encoder.encode(sent), raw=True)
+    # Remove both ways to decode a block: the library's, and raftkv's own for short blocks.
     monkeypatch.delattr(hpack.Decoder, "decode")
+    monkeypatch.delattr(HeaderDecoder, "_decode_short")
     assert decoder.decode(encoder.encode(sent), raw=True) == first
