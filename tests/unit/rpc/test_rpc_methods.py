@@ -19,7 +19,7 @@ import grpc.aio
 import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
-from h2.events import ConnectionTerminated, Event, PingAckReceived
+from h2.events import ConnectionTerminated, Event, PingAckReceived, ResponseReceived, StreamReset
 from h2.settings import SettingCodes
 
 from raftkv.rpc import connection, methods
@@ -436,12 +436,19 @@ async def test_who_pings_too_often_is_told_and_sent_away() -> None:
     "extra", [((b"who", b"\xff\xfe"),), ((b"Upper", b"case"),), ((b"x" * 70_000, b"y"),), ((b":late", b"pseudo"),)]
 )
 async def test_headers_that_are_nonsense_harm_nobody_else(extra: tuple[tuple[bytes, bytes], ...]) -> None:
+    """The server answers or refuses the call in an orderly way, and still serves another client.
+
+    The header is not UTF-8, has an upper-case name, is too long, or is a pseudo-header after the ordinary ones.
+    """
     async with serving(unary_echo=echo) as (_, address), grpc.aio.insecure_channel(address) as channel:
         raw = RawClient()
         await raw.connect(address)
         raw.call(b"/t.T/echo", b"x", extra)
         await raw.send()
-        assert await raw._reader.read(1)  # an answer or an error
+        # `events` fails if the connection is dropped before one of these reactions.
+        reactions = (ResponseReceived, StreamReset, ConnectionTerminated)
+        while not any(isinstance(each, reactions) for each in await raw.events()):
+            pass
         await raw.drop()
         assert await channel.unary_unary("/t.T/echo")(b"x") == b"x"
 
