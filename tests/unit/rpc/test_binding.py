@@ -57,7 +57,7 @@ async def test_a_port_that_one_address_has_in_use_is_not_taken(monkeypatch: pyte
     monkeypatch.setattr(server_module, "_bind", busy)
     server = Server({})
     port = await server.bind("twice:0")
-    assert {each.getsockname()[1] for each in server._sockets} == {port}
+    assert [each.getsockname()[:2] for each in server._sockets] == [("127.0.0.1", port), (SECOND_IP, port)]
     failures = 1
     with pytest.raises(OSError, match="in use"):
         await server.bind(f"twice:{port}")
