@@ -16,7 +16,13 @@ from tests.support.virtual.proxy import ADDRESS, LIMITS, PATHS, relay
 
 
 class Proxy:
-    """Sends new watches and waits for locks to `backend`, and all other calls to the leader."""
+    """Sends new calls of `balanced_paths`, by default watches and waits for locks, to `backend`, and others to the
+    leader.
+
+    `backend` is a follower at first. `client` goes through the proxy, and `direct` straight to the leader.
+    `failed_attempts` has the events of `client`'s hook, and `watch_requests` the kind of each request on a watch
+    stream.
+    """
 
     def __init__(self, virtual):
         self.virtual = virtual
@@ -40,6 +46,7 @@ class Proxy:
             await each.close()
 
     def freeze(self, *, noticed_after_s=0):
+        """Freeze `backend` for ten minutes. After `noticed_after_s`, new calls go to the leader instead."""
         self.backend.loop.stall(600)
         asyncio.get_running_loop().call_later(noticed_after_s, setattr, self, "backend", self.leader)
 

@@ -54,6 +54,7 @@ def test_any_text_is_an_endpoint_or_a_config_error(text):
 
 
 def test_the_environment_is_asked_in_order():
+    """The argument wins over RAFTKV_ENDPOINTS, which wins over ETCDCTL_ENDPOINTS. A blank variable counts as unset."""
     both = {"RAFTKV_ENDPOINTS": "a:1,b:2", "ETCDCTL_ENDPOINTS": "c:3"}
     assert resolve_endpoints(None, both) == ("a:1", "b:2")
     assert resolve_endpoints(None, {"ETCDCTL_ENDPOINTS": "http://c:3"}) == ("c:3",)
@@ -81,6 +82,7 @@ def test_a_url_says_endpoints_namespace_and_options():
 
 @pytest.mark.parametrize("make", [AsyncClient, AsyncClient.from_url])
 def test_arguments_override_a_url(make):
+    """A URL supplies the settings that no keyword argument gives. `_settings` returns those in effect."""
     url = "raftkv://web:pass@h1:1/ns/?timeout=2&consistency=serializable"
     from_url = {"endpoints": ("h1:1",), "namespace": b"ns/", "consistency": "serializable", "password": "pass"}
     assert make(url)._settings().items() >= from_url.items()
@@ -88,6 +90,7 @@ def test_arguments_override_a_url(make):
     given = {"namespace": b"", "consistency": "linearizable", "password": "other"}
     assert make(url, **given)._settings().items() >= given.items()
     assert make(url, timeout=5)._settings()["timeout"].total == 5
+    # A namespace without a final slash is accepted, with one warning.
     with pytest.warns(UserWarning, match="'k' is stored as 'nsk'") as caught:
         assert make("raftkv://h1:1/ns").namespace == b"ns"
     assert len(caught) == 1

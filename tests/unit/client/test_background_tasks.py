@@ -1,6 +1,7 @@
 """A client keeps working however one of its background tasks has ended, or it reports that it cannot.
 
-The nodes are real, and the time is virtual.
+The nodes and the SDK are real. The network and the clocks are simulated, so a sleep costs no real time. A client renews
+a lock's lease every third of its TTL, so a lock that is still held after three TTLs shows that renewals work.
 """
 
 import asyncio
@@ -62,16 +63,19 @@ async def test_renewals_resume_after_the_last_lock_was_released_as_its_node_died
     ],
 )
 async def test_a_held_lock_survives_the_cancellation_of_a_task_that_another_task_waits_for(virtual, name):
+    """The task runs the renewal stream, reads from it, sends on the session stream, or keeps the connection open."""
     await virtual.start(1)
     async with virtual.client() as client, client.lock("held", ttl=TTL_S) as lock:
         await asyncio.sleep(TTL_S / 2)
         task_named(name).cancel()
         await asyncio.sleep(3 * TTL_S)
+        # The cluster rejects a guarded put unless the lock's key still exists.
         assert await client.put("key", "value", guards=[lock])
 
 
 @pytest.mark.parametrize("name", ["Redialer._keep_trying", "Redialer._attempt"])
 async def test_a_client_connects_although_a_task_was_cancelled_while_it_dialed(virtual, name):
+    """The network loses all packets, so a dial is in progress when its task is cancelled. The put still succeeds."""
     [node] = await virtual.start(1)
     virtual.network.drop(["clients"], [node.name])
     async with virtual.client(timeout=30) as client:

@@ -1,4 +1,9 @@
-"""The circuit breaker, with a scripted clock."""
+"""The circuit breaker, with a scripted clock.
+
+By default, five failures in a row open a breaker. After 30 s it is half open, and admits three calls as *trials*. The
+argument of `failed` and `succeeded` is the *epoch* in which the call was sent. The epoch starts at 0, and
+`connection_ready` increases it.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ def clock():
 
 @pytest.fixture
 def changes():
+    """The states that the breaker has reported, in order."""
     return []
 
 

@@ -1,4 +1,9 @@
-"""From a failed RPC to its fault and its exception."""
+"""From a failed RPC to its fault and its exception.
+
+`fault_from_status(code, text, trailers)` classifies a gRPC status, and `error_from_fault` makes the caller's exception.
+A fault's `not_executed` says that the request certainly had no effect. A raftkv node states its error and that fact in
+the trailers `raftkv-error` and `raftkv-executed`. etcd sends no trailers, so its code and text must decide.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,8 @@ Code = grpc.StatusCode
         (Code.UNAVAILABLE, "etcdserver: leader changed", LeaderChanged, False),
         (Code.FAILED_PRECONDITION, "etcdserver: not leader", LeaderChanged, True),
         (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", Overloaded, True),
-        (Code.UNKNOWN, "etcdserver: too many requests", Overloaded, True),  # the code that etcd does send
+        # This is the code that etcd really sends with that text.
+        (Code.UNKNOWN, "etcdserver: too many requests", Overloaded, True),
         (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", Unavailable, True),
         (Code.UNAVAILABLE, "etcdserver: request timed out", DeadlineExceeded, False),
         (Code.UNAVAILABLE, "etcdserver: server stopped", Unavailable, False),
@@ -63,9 +69,12 @@ def test_errors_of_etcd_are_recognised_by_code_and_text(code, text, error, not_e
 
 
 def test_a_lost_answer_does_not_make_a_request_invalid():
+    """RESULT_NOT_KEPT means that a retried write was executed, but that its response is no longer stored."""
     trailers = (("raftkv-error", "RESULT_NOT_KEPT"), ("raftkv-executed", "unknown"))
     fault = fault_from_status(Code.FAILED_PRECONDITION, "raftkv: done before", trailers)
-    assert (fault.kind, fault.kind.is_final, fault.not_executed) == (FaultKind.ANSWER_LOST, True, False)
+    assert fault.kind == FaultKind.ANSWER_LOST
+    assert fault.kind.is_final is True
+    assert fault.not_executed is False
     assert "was executed once" in str(outcome_unknown_error(fault, endpoint="e:1", attempts=2))
 
 
@@ -91,7 +100,10 @@ def test_errors_carry_what_the_trailers_say():
     trailers = (("raftkv-error", "COMPACTED"), ("raftkv-executed", "no"), ("raftkv-compact-revision", "41"))
     error = error_from_fault(fault_from_status(Code.OUT_OF_RANGE, "compacted", trailers), endpoint="e:1", attempts=3)
     assert isinstance(error, Compacted)
-    assert (error.compact_revision, error.endpoint, error.attempts, error.code) == (41, "e:1", 3, "COMPACTED")
+    assert error.compact_revision == 41
+    assert error.endpoint == "e:1"
+    assert error.attempts == 3
+    assert error.code == "COMPACTED"
     assert str(error) == "compacted (e:1, 3 attempts)"
 
     trailers = (
@@ -102,7 +114,8 @@ def test_errors_carry_what_the_trailers_say():
     )
     error = error_from_fault(fault_from_status(Code.RESOURCE_EXHAUSTED, "busy", trailers), endpoint=None, attempts=1)
     assert isinstance(error, Overloaded)
-    assert (error.retry_after_s, error.limit) == (0.25, "proposals_max")
+    assert error.retry_after_s == 0.25
+    assert error.limit == "proposals_max"
 
     trailers = (("raftkv-error", "KEY_TOO_LARGE"), ("raftkv-executed", "no"), ("raftkv-field", "key"))
     error = error_from_fault(
@@ -142,6 +155,7 @@ def test_an_oversized_request_names_the_setting_and_keeps_the_servers_message(co
     st.booleans(),
 )
 def test_no_error_status_breaks_the_client(code, text, trailers, time_is_up):
+    """No status raises an exception. With a node's error trailer, only an explicit "no" counts as not executed."""
     fault = fault_from_status(code, text, trailers)
     error_from_fault(fault, endpoint="e:1", attempts=1, time_is_up=time_is_up)
     if fault.not_executed and "raftkv-error" in dict(trailers) and isinstance(dict(trailers)["raftkv-error"], str):

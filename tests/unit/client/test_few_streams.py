@@ -1,6 +1,12 @@
 """Locks and watches keep working although a client has more of them than its connection allows streams.
 
-The nodes are real, and the time is virtual. The proxy allows 20 streams, so that a few dozen waiters exceed the limit.
+The nodes are real, and the time is virtual. A connection allows 20 streams, so that a few dozen waiters exceed the
+limit. Watches and waits may use 12 streams of a client's first connection, and then get *further connections*, which
+are closed after 10 s without use. Of a client's waiters for one lock, only the first needs a stream.
+
+`proxy` is an HTTP/2 proxy at `ADDRESS` before three nodes. `proxy.client` goes through it, and `proxy.direct` straight
+to the leader. The proxy passes watches and waits to a follower, which `proxy.fail_over()` kills. `proxy.restart()`
+breaks the client's connections, and `proxy.connections()` lists them. A `firewalled` address refuses new connections.
 """
 
 import asyncio
@@ -47,7 +53,8 @@ def proxy(virtual):
 class TcpBalancer:
     """Three nodes that allow few streams, behind an address that passes each new connection on to one of them.
 
-    The client's first connection goes to the leader. Further ones go to the nodes in `script`, and then to the leader.
+    The first connection of `client` goes to the leader. Further ones go to the nodes in `script`, and then to the
+    leader. `direct` is a client that bypasses the balancer.
     """
 
     async def start(self, virtual):
@@ -121,7 +128,10 @@ async def assert_each_watch_reports_a_put(watches, writer):
     ],
 )
 async def test_every_waiter_for_one_lock_gets_it_behind_a_proxy(proxy, caplog, kind, fault):
-    """The client repeats its waits, after a silence or after a fault. The first in line must not lose its stream."""
+    """All 50 waiters get the lock after its release, the first one first.
+
+    The client repeats its waits after a silence or a fault, and the first in line must not lose its stream then.
+    """
     served = []
     async with KINDS[kind](proxy.direct, 0):
         tasks = await line_up([KINDS[kind](proxy.client, number) for number in range(WAITERS)], served)
@@ -141,7 +151,10 @@ async def test_every_waiter_for_one_lock_gets_it_behind_a_proxy(proxy, caplog, k
 
 @pytest.mark.parametrize("has_data", [False, True], ids=["by the Lock RPC", "by watches"])
 async def test_waiters_for_one_lock_need_no_further_connection(proxy, has_data):
-    """A proxy's limit on the streams to a node is shared by all clients, so waiters far back in line take none."""
+    """Waiters far back in line take no stream, because a proxy's limit on streams to a node is shared by all clients.
+
+    Other data below the lock's name makes the client wait with watches instead of the Lock RPC.
+    """
     served = []
     if has_data:
         await proxy.direct.put("shared/latest", "data")
@@ -257,6 +270,7 @@ async def test_further_connections_are_opened_only_when_needed_and_are_closed_wh
     async with contextlib.AsyncExitStack() as lasting:
         await open_watches(proxy.client, lasting, 12)
         assert len(proxy.connections()) == 1
+        # With 20 streams on each further connection, 21 more watches need two of them.
         async with contextlib.AsyncExitStack() as passing:
             for number in range(21):
                 await passing.enter_async_context(proxy.client.watch(f"other{number}"))
@@ -267,6 +281,7 @@ async def test_further_connections_are_opened_only_when_needed_and_are_closed_wh
 
 @pytest.mark.parametrize("fault", ["reset", "silence"])
 async def test_watches_resume_when_only_their_further_connection_fails(proxy, fault):
+    """The second connection is reset, or silently loses all packets. All watches still report their events."""
     async with contextlib.AsyncExitStack() as stack:
         watches = await open_watches(proxy.client, stack, STREAMS_MAX)
         _, further = proxy.connections()
@@ -288,7 +303,10 @@ async def test_watches_that_need_dozens_of_connections_all_open_within_their_tim
 
 @pytest.mark.parametrize("fault", ["cut off", "frozen"])
 async def test_a_waiter_leaves_a_further_connection_whose_node_fails(balancer, caplog, fault):
-    """The first connection is full of watches, and its node stays healthy. That node must not get the blame."""
+    """The waiter and some watches move away from the failed follower behind their further connection.
+
+    The first connection is full of watches, and its node stays healthy. No warning may blame that node.
+    """
     balancer.script = [balancer.follower]
     async with contextlib.AsyncExitStack() as stack:
         watches = await open_watches(balancer.client, stack, STREAMS_MAX)
@@ -306,6 +324,7 @@ async def test_a_waiter_leaves_a_further_connection_whose_node_fails(balancer, c
 
 @pytest.mark.parametrize(("bad_dials", "errors"), [(1, 0), (4, 1)])
 async def test_a_further_connection_to_a_node_that_is_cut_off_is_dialed_again(balancer, caplog, bad_dials, errors):
+    """The client redials until it reaches a healthy node. One bad dial is not logged, and four are logged once."""
     balancer.cut_off(balancer.follower)
     await asyncio.sleep(3)
     balancer.script = [balancer.follower] * bad_dials
@@ -325,6 +344,8 @@ async def test_watches_open_in_time_if_a_dial_hangs_at_a_frozen_node(balancer, c
 
 
 async def test_a_pause_of_the_process_during_a_dial_logs_no_error(balancer, caplog):
+    """The thirteenth watch needs a further connection, and the client's process freezes for 4 s while dialing it."""
+
     def pause_once_and_choose():
         balancers[ADDRESS] = balancer.choose
         asyncio.get_running_loop().stall(4)
@@ -339,7 +360,7 @@ async def test_a_pause_of_the_process_during_a_dial_logs_no_error(balancer, capl
 
 
 async def test_a_further_connection_stays_open_while_no_node_has_a_leader(balancer):
-    """Its probes fail, but a new connection would be no better."""
+    """The connection's health checks fail, but the client keeps it, because a new connection would be no better."""
     async with contextlib.AsyncExitStack() as stack:
         await open_watches(balancer.client, stack, 12)
         async with balancer.direct.lock("shared", ttl=TTL_S):
@@ -365,7 +386,7 @@ async def test_closing_a_client_closes_its_further_connections(proxy):
 
 @pytest.mark.slow
 async def test_a_client_says_once_why_waiters_stall_if_the_proxy_refuses_further_connections(proxy, caplog):
-    """The waiters get their locks as soon as the proxy accepts connections again."""
+    """The last waiter has no stream, so it misses its lock's release until the proxy accepts connections again."""
     await proxy.client.connect()
     proxy.virtual.network.firewalled.add(ADDRESS)
     served = []

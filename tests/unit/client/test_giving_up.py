@@ -1,4 +1,8 @@
-"""Calls that cannot go on raise the right error, and leave nothing behind. The nodes run in virtual time."""
+"""Calls that cannot go on raise the right error, and leave nothing behind.
+
+`client` is connected to one real node in virtual time, and its calls time out after 3 s. `loop.stall` freezes the node,
+which handles the waiting requests afterwards.
+"""
 
 import asyncio
 
@@ -18,6 +22,7 @@ def client(virtual):
 
 
 async def test_a_call_waits_for_a_key_mutex_as_long_as_the_queue_moves():
+    """A waiter's timeout of 3 s restarts whenever a holder finishes. Only the one behind the 4 s holder times out."""
     mutex = KeyMutex()
 
     async def take(seconds):
@@ -25,11 +30,13 @@ async def test_a_call_waits_for_a_key_mutex_as_long_as_the_queue_moves():
             await asyncio.sleep(seconds)
 
     *served, last = await asyncio.gather(*map(take, (2, 2, 2, 4, 0)), return_exceptions=True)
-    assert (served, type(last)) == ([None] * 4, DeadlineExceeded)
+    assert served == [None] * 4
+    assert type(last) is DeadlineExceeded
     await take(0)
 
 
 async def test_a_put_whose_lease_is_in_doubt_is_known_to_have_failed(client, virtual):
+    """A put with a TTL first requests a lease. If that times out, the put was never sent, so its outcome is known."""
     virtual.members[0].loop.stall(10)
     with pytest.raises(Unavailable, match="no lease was granted in time"):
         await client.put("k", "v", ttl=600)
@@ -44,6 +51,7 @@ async def test_a_watch_that_no_node_creates_in_time_is_not_created_later(client,
     with pytest.raises(DeadlineExceeded):
         await watch.__aenter__()
     await client.put("k", "v", timeout=30)
+    # The failed watch has ended, and does not report the put.
     assert await anext(watch, None) is None
 
 
@@ -63,7 +71,8 @@ async def test_a_waiter_whose_key_is_deleted_does_not_get_the_lock(client):
     async with client.lock("l"):
         waiting = asyncio.create_task(client.lock("l").acquire())
         await asyncio.sleep(1)
-        await client.delete(max(await client.range("l/", prefix=True), key=lambda item: item.create_revision).key)
+        waiters_item = max(await client.range("l/", prefix=True), key=lambda item: item.create_revision)
+        await client.delete(waiters_item.key)
     with pytest.raises(LockLost):
         await waiting
     assert not await client.leases()

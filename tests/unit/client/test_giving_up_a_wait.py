@@ -1,4 +1,9 @@
-"""A program gives a lock up while another of its tasks is still acquiring it. Real nodes, virtual time."""
+"""A program gives a lock up while another of its tasks is still acquiring it.
+
+`release` revokes the lock's lease and waits for that, and `abandon` does so in the background. `client` is connected to
+one real node in virtual time. `LOCKS` makes each kind of lock on the name "x": a lock, a leadership, a semaphore's
+permit, a bulkhead's permit, and the write and read sides of a read-write lock.
+"""
 
 import asyncio
 
@@ -21,6 +26,7 @@ def client(virtual):
 @pytest.mark.parametrize("iterations", [1, 2, 3])
 @pytest.mark.parametrize("how", ["abandon", "release"])
 async def test_a_lock_that_is_given_up_as_its_wait_begins_is_not_acquired(client, kind, iterations, how):
+    """A free lock is given up a few iterations of the event loop into `acquire`, which fails and leaves no lease."""
     lock = LOCKS[kind](client)
     acquiring = asyncio.create_task(lock.acquire())
     for _ in range(iterations):
@@ -49,6 +55,7 @@ async def test_a_claim_can_be_released_while_it_waits_for_an_item(client):
 
 
 async def test_a_claim_that_is_released_as_its_item_arrives_is_not_acquired(client):
+    """The cluster has assigned the item, but `acquire` has not returned. The item is available again without delay."""
     queue = Queue(client, "jobs", retry_delay=100)
     claim = queue.take(ttl=60)
     acquiring = asyncio.create_task(claim.acquire())

@@ -1,4 +1,8 @@
-"""`close(grace_s=...)` lets the calls in flight finish, and waits for nothing else. All times are virtual."""
+"""`close(grace_s=...)` lets the calls in flight finish, and waits for nothing else.
+
+The nodes and the SDK are real. The network and the clocks are simulated, so a sleep costs no real time. A test fails
+after an hour of that time, so a `close` with `ENDLESS_S` must not wait for its grace period to run out.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +64,7 @@ async def test_a_call_in_flight_finishes(virtual: Cluster, name: str, retry: Ret
 
 
 async def test_the_first_call_of_a_client_finishes(virtual: Cluster) -> None:
+    """The put's task has not even begun when `close` is called, and the client has no connection yet."""
     await virtual.start(3)
     client = virtual.client()
     put = asyncio.create_task(client.put("key", "new"))
@@ -71,7 +76,7 @@ async def test_the_first_call_of_a_client_finishes(virtual: Cluster) -> None:
 
 @pytest.mark.parametrize("ending", ["stop", "crash"])
 async def test_puts_fail_over_during_the_grace_period(virtual: Cluster, ending: str) -> None:
-    """The leader ends while the client closes. A leader that stops gracefully sends a GOAWAY."""
+    """The leader stops or crashes while the client closes. Each of ten puts is still executed exactly once."""
     await virtual.start(3)
     [leader] = virtual.leaders()
     client = virtual.client(timeout=60)
@@ -189,7 +194,10 @@ async def test_a_call_that_outlasts_the_grace_period_raises_closed(virtual: Clus
 @pytest.mark.parametrize("has_outage", [False, True])
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
 async def test_watches_and_waits_for_a_lock_get_no_grace(virtual: Cluster, kind: str, has_outage: bool) -> None:
-    """In an outage, the watch is never created, and the request to join the lock's queue is never answered."""
+    """`close` returns although a watch and a wait for a lock would go on for ever.
+
+    In an outage, the watch is never created, and the request to join the lock's queue is never answered.
+    """
 
     async def acquire(client: AsyncClient) -> None:
         if kind == "lock":

@@ -1,4 +1,9 @@
-"""Keys, ranges, namespaces, and transactions as data."""
+"""Keys, ranges, namespaces, and transactions as data. No server takes part.
+
+As in etcd, a range is [start, end), and the end b"\\0" (`FROM_KEY`) means all keys from the start on. A `Namespace`
+adds its prefix to the keys of requests, and removes it from responses. `Branches` is a transaction: its conditions, and
+its operations `then` and `otherwise`.
+"""
 
 from __future__ import annotations
 
@@ -66,12 +71,17 @@ def test_in_a_namespace_a_range_holds_the_same_keys_as_outside(namespace, first,
 
 def test_a_namespace_is_removed_from_answers():
     item = Namespace(b"ns/").unprefixed_item(common_pb2.KeyValue(key=b"ns/k", value=b"{}", mod_revision=3))
-    assert item == KeyValue(b"k", b"{}", 0, 3, 0, 0)
+    assert item == KeyValue(key=b"k", value=b"{}", create_revision=0, mod_revision=3, version=0, lease=0)
     assert item.text == "{}"
     assert item.json() == {}
 
 
 def test_comparisons_become_etcds():
+    """Each comparison becomes etcd's `Compare` message, with the namespace before its key.
+
+    The results 0 to 3 are EQUAL, GREATER, LESS and NOT_EQUAL. The targets 0 to 4 are VERSION, CREATE, MOD, VALUE and
+    LEASE.
+    """
     namespace = Namespace(b"ns/")
     cases = [
         (Key("k").version == 0, kv_pb2.Compare(result=0, target=0, key=b"ns/k", version=0)),
@@ -95,6 +105,7 @@ def test_empty_text_is_not_taken_for_zero(op):
 
 
 def test_a_comparison_has_no_truth_value():
+    """Mistakes in building a transaction raise at once: a comparison used as a bool, or a wrong type or range."""
     with pytest.raises(TypeError, match="no truth value"):
         bool(Key("k").version == 0)
     with pytest.raises(TypeError):
@@ -118,6 +129,8 @@ def test_a_transaction_knows_whether_it_writes():
 
 
 def test_a_nested_transaction_comes_back_typed():
+    """A nested transaction gets the namespace, and each part of a hand-made response becomes a typed result."""
+    # With this function, `commit` returns the transaction instead of sending it.
     inner = TxnBuilder(lambda branches, timeout: branches).then(Put("a", "1", prev=True))
     outer = (
         TxnBuilder(lambda branches, timeout: branches).when(Key("a").version == 0).then(inner, Delete("b"), Get("c"))
@@ -129,14 +142,18 @@ def test_a_nested_transaction_comes_back_typed():
     response.responses.add().response_txn.responses.add().response_put.prev_kv.key = b"ns/a"
     response.responses.add().response_delete_range.deleted = 4
     response.responses.add().response_range.count = 2
+    # Every result gets the revision of the whole transaction, here 77.
     result = txn_result(response, Namespace(b"ns/"), 77)
     assert result
     nested, deleted, read = result.results
     assert nested.results[0].previous.key == b"a"
-    assert (deleted.deleted, read.count, read.revision) == (4, 2, 77)
+    assert deleted.deleted == 4
+    assert read.count == 2
+    assert read.revision == 77
 
 
 def test_the_error_tree_answers_what_to_do():
+    """Errors are also the matching built-in exceptions. Catching Unavailable does not catch OutcomeUnknown."""
     assert issubclass(Unavailable, ConnectionError)
     assert issubclass(DeadlineExceeded, TimeoutError)
     assert issubclass(NoLeaderInTime, TimeoutError)
@@ -149,15 +166,22 @@ def test_errors_survive_a_process_boundary():
     error = Compacted("gone", code="COMPACTED", endpoint="h:1", attempts=2)
     error.compact_revision = 8
     copy = pickle.loads(pickle.dumps(error))
-    assert (str(copy), copy.code, copy.compact_revision) == (str(error), "COMPACTED", 8)
+    assert str(copy) == str(error)
+    assert copy.code == "COMPACTED"
+    assert copy.compact_revision == 8
     copy = pickle.loads(pickle.dumps(ConfigError("timeout", "is odd")))
-    assert (copy.field, str(copy)) == ("timeout", "timeout: is odd")
+    assert copy.field == "timeout"
+    assert str(copy) == "timeout: is odd"
     copy = pickle.loads(pickle.dumps(DeadlineExceeded("late", endpoint="h:1", attempts=1)))
     assert str(copy) == "late (h:1, 1 attempt)"
 
 
 @pytest.mark.parametrize("conditions", [(), (Key("k").version == 0,)])
 def test_a_guarded_transaction_is_answered_as_the_one_inside(conditions):
+    """A guard becomes an outer comparison of the lock key's create revision, and the response is unwrapped again.
+
+    A transaction with conditions of its own is nested. One without conditions only has its operations copied.
+    """
     request = Branches(conditions, (Put("k", "v"),)).to_pb(Namespace(b""))
     guarded = wrap_in_guards(request, [Guard(b"lock", 7).to_pb()])
     assert [(compare.key, compare.create_revision) for compare in guarded.compare] == [(b"lock", 7)]
@@ -175,6 +199,7 @@ def test_a_guarded_transaction_is_answered_as_the_one_inside(conditions):
 
 
 def test_the_manual_says_what_happens_if_an_extension_of_a_request_is_dropped():
+    """The manual lists exactly the fields that raftkv adds to etcd's requests, which have numbers from 100 on."""
     modules = [importlib.import_module(f"raftkv._pb.{path.stem}") for path in (ROOT / "raftkv/_pb").glob("*_pb2.py")]
     extensions = {
         f"{name}.{field.name}"

@@ -1,4 +1,13 @@
-"""The states of a pool, and the rules that time its tasks during a shutdown."""
+"""The states of a client's pool of connections, and the rules that time its background tasks during a shutdown.
+
+A *shutdown* is the time after the program has cancelled all tasks (`Event.CANCEL`), as `asyncio.run` does at its end.
+`Phase` says whether the background tasks run, and `Access` whether the client accepts calls.
+
+During a shutdown, the tasks run only on `Demand`: for WORK such as a call in progress, or for an OPEN_BLOCK that holds
+a lease. They must also stop from time to time, because the program may be waiting for all tasks to end.
+`ShutdownTiming` decides when. Its numeric arguments are the current time, except that `on_unanswered` takes the length
+of a timer tick.
+"""
 
 import itertools
 import re
@@ -22,6 +31,7 @@ PAIRS = list(itertools.product(Phase, Event))
 
 
 def test_the_docstring_draws_exactly_the_transitions():
+    """The arrows `PHASE --EVENT--> PHASE` in the module's docstring are exactly the changes of phase."""
     arrows = re.findall(r"((?:[A-Z_]+, )*[A-Z_]+) --([A-Z_]+)--> (?=([A-Z_]+))", lifecycle.__doc__)
     drawn = {(source, event, target) for sources, event, target in arrows for source in sources.split(", ")}
     moves = [(phase, event, next_phase(phase, event)) for phase, event in PAIRS]
@@ -43,14 +53,19 @@ def test_a_cancellation_begins_a_shutdown_in_every_phase():
 
 def test_a_failed_pool_keeps_its_first_error_and_can_be_closed():
     state = Lifecycle()
-    state.fail(first := ValueError())
+    first = ValueError()
+    state.fail(first)
     state.fail(KeyError())
-    assert (state.access, state.failure, state.is_closed) == (Access.FAILED, first, False)
+    assert state.access == Access.FAILED
+    assert state.failure == first
+    assert not state.is_closed
     state.close()
-    assert (state.access, state.is_closed) == (Access.CLOSED, True)
+    assert state.access == Access.CLOSED
+    assert state.is_closed is True
 
 
 def test_a_closed_pool_keeps_the_cause():
+    """Once a pool is closed or has given up, later failures and closes change neither its state nor its reason."""
     closed = Lifecycle()
     closed.close()
     given_up = Lifecycle()
@@ -59,12 +74,16 @@ def test_a_closed_pool_keeps_the_cause():
         state.fail(ValueError())
         state.give_up("second")
         state.close()
-    assert (closed.access, closed.give_up_reason) == (Access.CLOSED, "")
-    assert (given_up.access, given_up.give_up_reason, given_up.is_closed) == (Access.GIVEN_UP, "first", True)
+    assert closed.access == Access.CLOSED
+    assert closed.give_up_reason == ""
+    assert given_up.access == Access.GIVEN_UP
+    assert given_up.give_up_reason == "first"
+    assert given_up.is_closed is True
 
 
 @pytest.mark.parametrize(("cancellations", "pause_s"), [(1, TICK_S), (3, 4 * TICK_S), (20, PAUSE_MAX_S)])
 def test_each_cancellation_doubles_the_pause_of_an_open_block(cancellations, pause_s):
+    """Work restarts the tasks at once. An open block waits for a pause that doubles from TICK_S up to PAUSE_MAX_S."""
     timing = ShutdownTiming()
     for _ in range(cancellations):
         timing.on_cancelled(0.0)
@@ -75,6 +94,7 @@ def test_each_cancellation_doubles_the_pause_of_an_open_block(cancellations, pau
 
 
 def test_tasks_take_a_break_only_if_nothing_but_a_block_needs_them():
+    """After BREAK_AFTER_S, tasks that only an open block needs stop for IDLE_S."""
     timing = ShutdownTiming()
     timing.on_restarted(10.0)
     late = 10.01 + BREAK_AFTER_S
@@ -86,6 +106,7 @@ def test_tasks_take_a_break_only_if_nothing_but_a_block_needs_them():
 
 
 def test_idle_tasks_wait_for_the_next_call_only_inside_the_clients_block():
+    """Inside `async with client`, tasks without demand linger for IDLE_S. Outside it, they stop at once."""
     timing = ShutdownTiming()
     timing.decide_stop(Demand.WORK, 10.0, is_client_in_block=True)
     assert timing.decide_stop(Demand.NONE, 10.0, is_client_in_block=False)
@@ -94,17 +115,23 @@ def test_idle_tasks_wait_for_the_next_call_only_inside_the_clients_block():
 
 
 def test_a_client_gives_up_on_a_silent_cluster_but_not_for_a_blocked_loop():
+    """One long tick means that the event loop was blocked. Only many short ticks add up to CLOSE_WAIT_S of silence."""
     timing = ShutdownTiming()
     timing.on_unanswered(10 * CLOSE_WAIT_S)
-    assert (timing.is_cluster_silent, timing.should_give_up) == (True, False)
+    assert timing.is_cluster_silent is True
+    assert timing.should_give_up is False
     for _ in range(round(CLOSE_WAIT_S / TICK_S)):
         timing.on_unanswered(TICK_S)
     assert timing.should_give_up
     timing.on_answered()
-    assert (timing.is_cluster_silent, timing.should_give_up) == (False, False)
+    assert timing.is_cluster_silent is False
+    assert timing.should_give_up is False
 
 
 def test_a_shutdown_lasts_from_the_last_cancellation_and_leaves_nothing_to_the_next():
+    """A shutdown ends SHUTDOWN_MAX_S after the last cancellation. The next starts without silence, and with a short
+    pause.
+    """
     timing = ShutdownTiming()
     timing.on_cancelled(0.0)
     timing.on_cancelled(10.0)

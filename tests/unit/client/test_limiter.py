@@ -1,4 +1,8 @@
-"""The limit on concurrent calls, and the alarm that they share for their deadlines."""
+"""`CallLimiter` limits the number of concurrent calls, and has one timer for all their deadlines.
+
+`enter` takes a slot, and waits in line if none is free. `leave` frees a slot, whichever call it is given. The time is
+virtual, and a test fails if a wait never ends.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +17,19 @@ from raftkv.client.methods import PUT
 
 
 def call(in_s: float | None = None) -> PendingCall:
+    """Return a call whose deadline is in `in_s` seconds, or that has none."""
     loop = asyncio.get_running_loop()
     deadline = None if in_s is None else loop.time() + in_s
     return PendingCall(PUT, b"", deadline, Retry(), loop.create_future())
 
 
-def waiting(calls_max: int, time_is_up: Callable[[PendingCall], None] = lambda _: None) -> CallLimiter:
+def new_limiter(calls_max: int, time_is_up: Callable[[PendingCall], None] = lambda _: None) -> CallLimiter:
+    """Return a limiter with `calls_max` slots, which calls `time_is_up` for each call whose deadline has passed."""
     return CallLimiter(asyncio.get_running_loop(), calls_max, time_is_up)
 
 
 async def test_callers_beyond_the_room_get_their_turn_in_order() -> None:
-    calls = waiting(2)
+    calls = new_limiter(2)
     begun: list[int] = []
     first = [call(), call()]
     for each in first:
@@ -45,12 +51,13 @@ async def test_callers_beyond_the_room_get_their_turn_in_order() -> None:
 
 
 async def test_a_call_cancelled_in_its_turn_passes_the_turn_on() -> None:
-    calls = waiting(1)
+    calls = new_limiter(1)
     only = call()
     await calls.enter(only)
     tasks = [asyncio.create_task(calls.enter(call())) for _ in range(2)]
     await asyncio.sleep(0)
-    calls.leave(only)  # now it is the first waiting call's turn, but it is cancelled before it runs
+    # The slot goes to the first waiting call, which is cancelled before it runs.
+    calls.leave(only)
     tasks[0].cancel()
     await tasks[1]
     with pytest.raises(asyncio.CancelledError):
@@ -60,7 +67,7 @@ async def test_a_call_cancelled_in_its_turn_passes_the_turn_on() -> None:
 
 
 async def test_a_call_without_room_in_time_exceeds_its_deadline_and_frees_nothing() -> None:
-    calls = waiting(1)
+    calls = new_limiter(1)
     only = call()
     await calls.enter(only)
     with pytest.raises(DeadlineExceeded) as caught:
@@ -71,6 +78,7 @@ async def test_a_call_without_room_in_time_exceeds_its_deadline_and_frees_nothin
 
 
 async def test_each_deadline_is_reported_once_and_never_early() -> None:
+    """Deadlines are reported in their order, but not for a call that has left or that has no deadline."""
     loop = asyncio.get_running_loop()
     told: list[tuple[PendingCall, float]] = []
     both = asyncio.Event()
@@ -80,8 +88,11 @@ async def test_each_deadline_is_reported_once_and_never_early() -> None:
         if len(told) == 2:
             both.set()
 
-    calls = waiting(100, tell)
-    late, soon, left, never = call(0.06), call(0.02), call(0.03), call()
+    calls = new_limiter(100, tell)
+    late = call(0.06)
+    soon = call(0.02)
+    left = call(0.03)
+    never = call()
     for each in (late, soon, left, never):
         await calls.enter(each)
     calls.leave(left)

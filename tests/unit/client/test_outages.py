@@ -1,4 +1,10 @@
-"""What a client uses by default, and what it says when it finds no working cluster. The nodes run in virtual time."""
+"""What a client uses by default, and what it says when it finds no working cluster.
+
+A client without endpoints uses 127.0.0.1:2379. If the state file of `raftkv cluster up` shows a running local cluster
+with a node at that address, the client uses all of its nodes. Its errors also take their advice from that file.
+
+The nodes are real. The network and the clocks are simulated, so these addresses are not really bound or dialed.
+"""
 
 import asyncio
 import logging
@@ -19,12 +25,17 @@ RETRIES = pytest.mark.parametrize("retry", [Retry(), Retry(attempts_max=2), None
 
 @pytest.fixture(autouse=True)
 def no_variables(monkeypatch, tmp_path):
+    """Hide the developer's own endpoints and local cluster from every test. This changes only the environment."""
     for name in ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("RAFTKV_CLUSTER_DIR", str(tmp_path))
 
 
 def save_state_file(directory, base_port=2379, *, host="127.0.0.1", tls=False, runs=True):
+    """Write the state file of a local cluster of n1 to n3, whose client ports are `base_port` plus 0, 2 and 4.
+
+    With `runs`, the file names this process as the cluster's running supervisor.
+    """
     nodes = tuple(NodeSpec(f"n{i + 1}", base_port + 2 * i, base_port + 2 * i + 1) for i in range(3))
     layout = Layout(directory, host, nodes, tls)
     layout.save(supervisor_record.of_this_process(None) if runs else None)
@@ -32,6 +43,7 @@ def save_state_file(directory, base_port=2379, *, host="127.0.0.1", tls=False, r
 
 
 async def cluster_up(virtual, directory, base_port=2379):
+    """Do what `raftkv cluster up` does: write the state file, and start its three nodes. Return them."""
     layout = save_state_file(directory, base_port)
     peers = {node.name: layout.peer(node) for node in layout.nodes}
     for node in layout.nodes:
@@ -44,15 +56,19 @@ async def cluster_up(virtual, directory, base_port=2379):
 
 
 async def lose_quorum(virtual, how="crash"):
-    """Take out the leader and a follower. Return them."""
+    """Crash the leader and a follower, or else freeze them for 30 s. Return these two."""
     (leader,) = virtual.leaders()
     lost = [leader, next(each for each in virtual.members if each is not leader)]
     for member in lost:
-        await member.crash() if how == "crash" else member.loop.stall(30)
+        if how == "crash":
+            await member.crash()
+        else:
+            member.loop.stall(30)
     return lost
 
 
 async def error_of(call, kind=Unavailable):
+    """Await a call that must raise `kind`, and return the error's text."""
     with pytest.raises(kind) as raised:
         await call
     return str(raised.value)
@@ -63,6 +79,7 @@ async def error_of(call, kind=Unavailable):
 
 @pytest.mark.parametrize("created", ["before the cluster", "before the kill", "after the kill"])
 async def test_a_client_without_endpoints_survives_the_first_node(virtual, tmp_path, created):
+    """Whenever it was created, the client finds all three local nodes, and works without the default one."""
     client = AsyncClient()
     first, *_ = await cluster_up(virtual, tmp_path)
     if created == "after the kill":
@@ -75,14 +92,18 @@ async def test_a_client_without_endpoints_survives_the_first_node(virtual, tmp_p
 
 
 def test_only_a_running_cluster_at_the_default_address_counts(tmp_path, monkeypatch):
+    """The state file is ignored if the cluster is stopped, if it is unreadable, or if the user has chosen otherwise."""
     only_first = ("127.0.0.1:2379",)
     save_state_file(tmp_path, runs=False)
     assert AsyncClient().endpoints == only_first
     (tmp_path / "cluster.json").write_bytes(b"\xff{")
     assert AsyncClient().endpoints == only_first
+    # A running cluster counts, also for a pickled copy of the client.
     save_state_file(tmp_path, host="localhost")
-    assert len(AsyncClient().endpoints) == len(pickle.loads(pickle.dumps(AsyncClient())).endpoints) == 3
-    assert AsyncClient(discover="none").endpoints == AsyncClient("127.0.0.1").endpoints == only_first
+    assert len(AsyncClient().endpoints) == 3
+    assert len(pickle.loads(pickle.dumps(AsyncClient())).endpoints) == 3
+    assert AsyncClient(discover="none").endpoints == only_first
+    assert AsyncClient("127.0.0.1").endpoints == only_first
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "127.0.0.1:2379")
     assert AsyncClient().endpoints == only_first
 
@@ -91,9 +112,8 @@ async def test_a_cluster_at_other_addresses_is_named_and_not_used(virtual, tmp_p
     async with AsyncClient() as client:
         assert "`raftkv cluster up`" in await error_of(client.get("k"))
         await cluster_up(virtual, tmp_path, 3379)
-        assert "`export RAFTKV_ENDPOINTS=127.0.0.1:3379,127.0.0.1:3381,127.0.0.1:3383`" in await error_of(
-            client.get("k")
-        )
+        text = await error_of(client.get("k"))
+        assert "`export RAFTKV_ENDPOINTS=127.0.0.1:3379,127.0.0.1:3381,127.0.0.1:3383`" in text
         assert client.endpoints == ("127.0.0.1:2379",)
 
 
@@ -107,6 +127,7 @@ async def test_a_cluster_at_other_addresses_is_named_and_not_used(virtual, tmp_p
     ],
 )
 async def test_the_server_at_the_default_address_is_no_surprise(virtual, tmp_path, caplog, state_file, endpoints):
+    """A client warns if it reaches another server while a local cluster runs elsewhere. None of these cases is that."""
     await cluster_up(virtual, tmp_path)
     save_state_file(tmp_path, **state_file)
     async with AsyncClient(endpoints) as client:
@@ -127,11 +148,13 @@ def test_the_export_command_can_be_pasted_if_a_path_is_not_utf_8():
 
 @pytest.mark.parametrize("is_local", [True, False])
 async def test_a_pinned_client_stays_and_names_the_other_members(virtual, tmp_path, is_local):
+    """A client that was given one member does not move to others when that one dies, but its error names them."""
     first, *others = await cluster_up(virtual, tmp_path) if is_local else await virtual.start(3)
     async with virtual.client(first) as client:
         await client.put("k", "1")
         await first.crash()
-        text = await error_of(client.put("k", "2"), RaftkvError)  # perhaps sent before the reset arrives
+        # The put may be sent before the connection's reset arrives, so the error may also be OutcomeUnknown.
+        text = await error_of(client.put("k", "2"), RaftkvError)
         assert client.endpoints == (first.config.listen_client,)
     assert all(f"{each.name} ({each.config.listen_client})" in text for each in others)
     assert "add them to the endpoints" in text
@@ -145,6 +168,7 @@ async def test_a_pinned_client_stays_and_names_the_other_members(virtual, tmp_pa
 @RETRIES
 @pytest.mark.parametrize("how", ["crash", "freeze"])
 async def test_writes_without_a_quorum_are_known_not_to_be_executed(virtual, retry, how):
+    """With any timeout, a put raises Unavailable and names the missing members. It is not applied when they return."""
     await virtual.start(3)
     async with virtual.client(retry=retry) as client:
         await client.put("before", "1")
@@ -163,6 +187,7 @@ async def test_writes_without_a_quorum_are_known_not_to_be_executed(virtual, ret
 
 @pytest.mark.parametrize("is_new", [False, True])
 async def test_every_kind_of_call_names_the_missing_quorum(virtual, tmp_path, is_new):
+    """Each error gives the cause and the remedy, whether the client was created before or during the outage."""
     await cluster_up(virtual, tmp_path)
     async with AsyncClient(timeout=1) as old:
         await old.put("before", "1")
@@ -185,8 +210,10 @@ async def test_every_kind_of_call_names_the_missing_quorum(virtual, tmp_path, is
 
 @RETRIES
 async def test_a_write_that_the_leader_has_proposed_has_an_unknown_outcome(virtual, retry):
+    """The leader gets the put before it has noticed the loss of its followers, so the put may still commit."""
     await virtual.start(3)
     async with virtual.client(retry=retry, routing="leader") as client:
+        # `settled` connects, and waits until the client knows the leader.
         await settled(client)
         await client.put("before", "1")
         for member in [each for each in virtual.members if each not in virtual.leaders()]:
@@ -234,9 +261,11 @@ async def test_a_node_that_is_cut_off_does_not_hold_up_writes(virtual):
 
 
 async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
+    """Events, log lines and errors identify a member by its name, and not only by its id or address."""
     await virtual.start(3)
     (first,) = virtual.leaders()
-    leaders, failures = [], []
+    leaders = []
+    failures = []
     caplog.set_level(logging.DEBUG, "raftkv")
     async with virtual.client(event_hooks={"leader": leaders.append, "attempt_failed": failures.append}) as client:
         await client.get("k")
@@ -245,10 +274,12 @@ async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
         assert f"member_id=0x{ids[first.name]:x}" in repr(leaders[0])
         assert f"member {ids[first.name]:x} ({first.name}) leads" in caplog.text
 
+        # The hook names the next leader too.
         first.loop.stall(1)
         await client.put("k", "v")
         await asyncio.sleep(2)
         assert leaders[-1].name == virtual.leaders()[0].name != first.name
+        # Without a quorum, the error and the last failed attempt name the member that was asked.
         await lose_quorum(virtual)
         (survivor,) = [each for each in virtual.members if each.is_up]
         await asyncio.sleep(2)
@@ -264,9 +295,13 @@ async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("timeout", [1, 8])  # before and after the first attempt to connect has timed out
+@pytest.mark.parametrize("timeout", [1, 8])
 @pytest.mark.parametrize("count", [2, 3])
 async def test_silent_local_nodes_are_to_be_resumed_not_started(virtual, tmp_path, count, timeout):
+    """If local nodes are frozen, the error advises resuming exactly those.
+
+    The call times out before or after its first attempt to connect does.
+    """
     for member in (await cluster_up(virtual, tmp_path))[:count]:
         member.loop.stall(30)
     await asyncio.sleep(3)
@@ -278,6 +313,7 @@ async def test_silent_local_nodes_are_to_be_resumed_not_started(virtual, tmp_pat
 
 
 async def test_a_cluster_in_another_directory_is_not_to_be_started_again(virtual, tmp_path):
+    """The client has reached a cluster that has no state file here, so its error points to the directory setting."""
     (tmp_path / "mine").mkdir()
     first, *_ = await cluster_up(virtual, tmp_path / "mine")
     async with AsyncClient() as client:
@@ -289,12 +325,14 @@ async def test_a_cluster_in_another_directory_is_not_to_be_started_again(virtual
 
 
 async def test_a_leader_is_announced_once_per_term(virtual):
+    """The client forgets its leader when it first learns the cluster's id. The hook must not hear of it twice."""
     await virtual.start(3)
     seen = []
     async with virtual.client(event_hooks={"leader": seen.append}) as client:
         await client.put("k", "1")
         await asyncio.sleep(1)
-        client._context.pool.view.cluster_id = 0  # as if the put had been answered before any status
+        # Make the client learn the id again, as if the put had been answered before any status request.
+        client._context.pool.view.cluster_id = 0
         client._context.pool.view._effects.find_leader()
         await asyncio.sleep(1)
         assert client._context.pool.view.cluster_id

@@ -1,4 +1,7 @@
-"""A node whose response to a probe is late counts as alive only if it sends other data meanwhile."""
+"""A node whose response to a probe is late counts as alive only if it sends other data meanwhile.
+
+A probe is a health check. A node that sends nothing for `SILENCE_S` after it becomes `suspect`. The time is virtual.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +22,20 @@ from tests.unit.client.fake_cluster import settled
 
 @pytest.mark.parametrize("sends_data", [True, False])
 async def test_other_data_is_a_sign_of_life(sends_data):
+    """A fake server never answers the probe. It is not suspected if it sends the response headers."""
+
     async def check(call):
         if sends_data:
-            call.send_response_headers()  # but no response
+            call.send_response_headers()
         await asyncio.Event().wait()
 
     server = Server({health.CHECK_PATH: check}, Limits(keepalive_s=600, batches_writes=True))
     running().network.listen(address := f"127.0.0.1:{own_port()}", server)
     async with AsyncClient(address, discover="none") as client:
         pool = client._context.pool
-        pool.monitor._search.follow = lambda _: asyncio.sleep(0)  # its answers would be data too
+        # Turn off the client's status requests, because their answers would be data too.
+        pool.monitor._search.follow = lambda _: asyncio.sleep(0)
+        # `settled` connects, and waits until the client's first requests are over.
         await settled(client)
         pool.monitor.probe(pool.endpoints[0])
         await asyncio.sleep(1.2 * SILENCE_S)
@@ -38,5 +45,6 @@ async def test_other_data_is_a_sign_of_life(sends_data):
 
 @pytest.mark.parametrize("version", ["3.4.31", "3.5.13", "3.6.0-rc.1", "3.10.0"])
 def test_only_an_etcd_that_orders_progress_after_events_is_asked_for_it(version):
+    """Before 3.4.31 and 3.5.13, etcd may answer a watch's progress request ahead of earlier events."""
     assert orders_progress(version)
     assert not any(map(orders_progress, ("", "unknown", "3.3.40", "3.4.23", "3.5.0", "3.5.12")))

@@ -1,4 +1,14 @@
-"""Keys that only look like those of contenders, and holders that overwrite theirs. Real nodes, virtual time."""
+"""Keys that only look like those of a lock's contenders, and holders that overwrite their own keys.
+
+A contender for the lock "a" has the key `a/<lease id in hex>`, attached to that lease. The oldest key holds the lock. A
+plain put of such a key detaches it from its lease, so the SDK must tell detached keys from ordinary data:
+
+A key that was written only once is data. A key that was overwritten counts as a contender until the leader confirms, by
+LeaseTimeToLive, that the lease in its name does not exist. If its first version is compacted and its id has the mark of
+the SDK's locks, it counts until somebody deletes it.
+
+The nodes are real, and the time is virtual. With a timeout of 0, `acquire` raises LockTimeout instead of waiting.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +26,12 @@ from raftkv.common.lock_keys import has_lock_mark, new_lock_lease_id
 from raftkv.dashboard.lock_holders import list_locks
 from tests.unit.client.application import count_traffic
 
+# This is ordinary data whose name, a timestamp, looks like a lease id.
 DATA = "a/20300131020000"
 
 
 async def still_waiting(awaitable):
+    """Run `awaitable` as a task, check that it is still pending after 3 s, and return the task."""
     task = asyncio.ensure_future(awaitable)
     await asyncio.sleep(3)
     assert not task.done()
@@ -27,10 +39,12 @@ async def still_waiting(awaitable):
 
 
 async def listed(client):
+    """Return the owner of each contender that the dashboard lists, and whether it holds its lock."""
     return [(each.owner, each.holds) for lock in await list_locks(client, b"") for each in lock.queue]
 
 
 async def test_data_holds_nothing(virtual):
+    """Data with names like lease ids blocks no lock, election, semaphore or read-write lock, and is not listed."""
     await virtual.start(3)
     async with virtual.client() as client:
         for key in (DATA, "a/9f86d081884c7d65", "a/00000000000000", "a/-ffffffffffffffff", "a/b/1896055200123456"):
@@ -48,6 +62,7 @@ async def test_data_holds_nothing(virtual):
 
 
 async def test_data_between_the_holder_and_a_waiter(virtual):
+    """A waiter whose predecessor in the queue is data waits for the real holder, and then gets the lock."""
     await virtual.start(3)
     async with virtual.client(namespace="app/") as client:
         async with client.lock("a"):
@@ -59,6 +74,11 @@ async def test_data_between_the_holder_and_a_waiter(virtual):
 @pytest.mark.slow
 @pytest.mark.parametrize("wait", ["later", "on the node", "by watch"])
 async def test_an_overwritten_key_holds_as_long_as_its_lease_lasts(virtual, wait):
+    """A holder overwrites its key and still excludes a waiter, until its release revokes the lease.
+
+    The waiter comes later, or already waits with the node's Lock RPC, or with a watch because of other data below the
+    name.
+    """
     await virtual.start(3)
     async with virtual.client() as client:
         if wait == "by watch":
@@ -74,6 +94,7 @@ async def test_an_overwritten_key_holds_as_long_as_its_lease_lasts(virtual, wait
 
 
 async def test_an_overwritten_waiter_without_its_lease_does_not_acquire(virtual):
+    """A waiter's key is overwritten, and so survives the revocation of its lease. The waiter still gets LockLost."""
     await virtual.start(3)
     async with virtual.client() as client:
         await client.put(DATA, "done")
@@ -88,9 +109,11 @@ async def test_an_overwritten_waiter_without_its_lease_does_not_acquire(virtual)
 
 
 async def test_a_key_counts_until_the_leader_answers_and_is_then_remembered(virtual, monkeypatch):
+    """Data that was written twice blocks the lock while the query for its lease fails. One answer frees it for good."""
     await virtual.start(3)
     async with virtual.client() as client:
-        call, fails = ClientContext.call, True
+        call = ClientContext.call
+        fails = True
 
         def failing(self, method, *args, **kwargs):
             if fails and method is LEASE_TIME_TO_LIVE:
@@ -127,6 +150,7 @@ async def test_an_observer_sees_the_successor_of_an_overwritten_leader(virtual):
 
 
 async def test_the_lock_service_waits_for_data_as_in_etcd(virtual):
+    """Unlike the SDK, a raw call of the Lock service takes every key below the name for a contender."""
     await virtual.start(3)
     async with virtual.client() as client:
         await client.put(DATA, "done")
@@ -137,16 +161,20 @@ async def test_the_lock_service_waits_for_data_as_in_etcd(virtual):
 
 @pytest.mark.parametrize("timeout", [0, 20])
 async def test_the_guard_of_an_overwritten_key_fails_beside_the_next_holder(virtual, timeout):
+    """The next holder deletes the overwritten key of an expired holder, so that the old guard no longer passes."""
     await virtual.start(1)
     async with virtual.client(namespace="app/") as client, virtual.client() as root:
         first = await client.lock("a", ttl=3).acquire()
         guard = first.guard()
+        # `lock.key` includes the namespace, so this put needs the client that has none.
         await root.put(first.key, "mine")
-        first.hand_over()  # nobody renews it, as in a paused process
+        # From now on nobody renews the lease, as in a paused process.
+        first.hand_over()
         if not timeout:
             await asyncio.sleep(5)
             assert await client.lock("a").holder() is None
-            assert await root.get(guard.key)  # a reader deletes nothing
+            # Merely asking for the holder has not deleted the key.
+            assert await root.get(guard.key)
         async with client.lock("a", timeout=timeout):
             with pytest.raises(LockLost):
                 await client.put("k", "stale", guards=[guard])
@@ -165,6 +193,7 @@ async def test_data_that_was_written_twice_stays_and_holds_nothing(virtual, is_c
 
 
 async def test_keys_that_were_written_once_cost_no_query(virtual, monkeypatch):
+    """Keys of version 1 count as data without a query for their lease, even with the mark and after a compaction."""
     await virtual.start(1)
     async with virtual.client() as client:
         for key in (DATA, f"a/{new_lock_lease_id():x}"):
@@ -179,12 +208,14 @@ async def test_keys_that_were_written_once_cost_no_query(virtual, monkeypatch):
 def test_the_ids_of_locks_have_sixteen_digits_a_mark_and_fifty_random_bits():
     ids = [new_lock_lease_id() for _ in range(200)]
     assert all(re.fullmatch(r"7ca[c-f][0-9a-f]{12}", f"{each:x}") and has_lock_mark(each) for each in ids)
+    # Exactly 50 of the 64 bits take both values among the ids.
     assert sum(len({each >> bit & 1 for each in ids}) == 2 for bit in range(64)) == 50
 
 
 @pytest.mark.parametrize("ttl", [None, 600])
 @pytest.mark.parametrize("kind", ["lock", "election"])
 async def test_an_overwritten_key_whose_creation_is_compacted_blocks_and_is_named(virtual, caplog, kind, ttl):
+    """A released holder's overwritten key blocks again once its history is compacted. Errors say how to delete it."""
     await virtual.start(1)
     async with virtual.client(namespace="app/") as client, virtual.client() as root:
         make = client.lock if kind == "lock" else lambda name: client.election(name).campaign()
@@ -204,11 +235,14 @@ async def test_an_overwritten_key_whose_creation_is_compacted_blocks_and_is_name
 
 
 async def test_a_waiter_names_the_key_of_a_holder_that_has_outlasted_the_history(virtual, caplog):
+    """The holder's key is overwritten and compacted during the wait. The waiter stays blocked, and logs the remedy."""
     await virtual.start(1)
     async with virtual.client() as client:
         async with client.lock("a") as first:
             waiter = await still_waiting(client.lock("a").acquire())
-            await client.compact((await client.put(key := first.key, "mine")).revision)
+            key = first.key
+            overwritten = await client.put(key, "mine")
+            await client.compact(overwritten.revision)
         await still_waiting(waiter)
         assert f"`raftkv del {key.decode()}`" in caplog.text
         await client.delete(key)

@@ -1,4 +1,4 @@
-"""The SDK's chance is its own: it neither uses nor follows the application's seed."""
+"""The SDK has its own random generator: it neither advances nor follows the application's global one."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from raftkv.recipes import retry
 
 
 async def test_a_failover_and_retries_leave_the_global_generator_alone(virtual):
+    """Lease ids, the choice of nodes and the jitter of retries all need randomness, on real nodes in virtual time."""
     await virtual.start(3)
-    state, errors = random.getstate(), [Unavailable("not yet")]
+    state = random.getstate()
+    errors = [Unavailable("not yet")]
 
     @retry()
     async def put():
@@ -29,6 +31,7 @@ async def test_a_failover_and_retries_leave_the_global_generator_alone(virtual):
 
 
 def test_equally_seeded_forks_pause_differently():
+    """A parent and its forked child get different backoff pauses, although both call `random.seed(1)`."""
     program = """
 import os, random
 from raftkv.common.backoff import Backoff

@@ -1,4 +1,9 @@
-"""The decisions of retry.py, as properties."""
+"""Properties of the SDK's decisions to retry a failed unary call, and of its pauses and timeouts.
+
+A `Fault` describes a failed attempt. Its `not_executed` says that the attempt certainly had no effect, its kind
+`is_final` if a retry would fail alike, and `retry_after_s` is the pause that the server asks for. `decide_retry`
+returns an action and a delay. A `policy` of None forbids retries, and a `remaining_s` of None means no deadline.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ policies = st.builds(
     backoff_factor=st.floats(1, 100),
     attempts_max=st.none() | st.integers(1, 20),
 )
+# A chance is the random fraction of the backoff's current bound that is used as the pause.
 chances = st.floats(0, 1, exclude_max=True)
 situations = st.fixed_dictionaries(
     {
@@ -69,6 +75,7 @@ def test_the_number_of_attempts_is_bounded_where_asked(fault, situation):
 
 
 def retries_among(nodes, policy):
+    """Return the retry state of one call, for a fake client whose healthy nodes are the letters of `nodes`."""
     return Retries(
         Mock(random=random.Random(0), view=Mock(has_alternative=lambda tried: set(nodes) - set(tried))), policy
     )
@@ -92,6 +99,7 @@ def test_backoff_never_shrinks(policy, backoff_count, chance):
 
 @given(st.integers(0, 10**6), st.none() | st.floats(0.001, 100), st.none() | st.floats(0.001, 1000), st.booleans())
 def test_an_attempt_never_outlives_the_call(attempts, attempt_s, remaining_s, can_fail_over):
+    """An attempt's timeout fits into the call's remaining time, and is all of it if there is no other node to try."""
     limit_s = attempt_timeout_s(attempts, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
     if remaining_s is not None:
         assert limit_s is not None
@@ -103,7 +111,8 @@ def test_an_attempt_never_outlives_the_call(attempts, attempt_s, remaining_s, ca
 @given(policies, st.floats(0.01, 20), st.lists(faults, max_size=60))
 def test_all_attempts_and_waits_end_with_the_deadline(policy, total_s, failures):
     """A call whose every attempt fails at once still ends, and its waits stay within its time."""
-    now_s, retries = 0.0, retries_among("a", policy)
+    now_s = 0.0
+    retries = retries_among("a", policy)
     for fault in failures:
         decision = retries.decide(fault, "a", is_mutation=False, remaining_s=total_s - now_s)
         if decision.action is not Action.RETRY:
@@ -113,7 +122,9 @@ def test_all_attempts_and_waits_end_with_the_deadline(policy, total_s, failures)
 
 
 def test_a_fault_of_the_endpoint_moves_the_call_on_at_once():
+    """A call pauses only after all three nodes have failed, or after the same node has failed twice in a row."""
     for kind in (FaultKind.UNREACHABLE, FaultKind.NO_RESPONSE, FaultKind.STOPPING, FaultKind.LEARNER):
-        retries, fault = retries_among("abc", Retry()), Fault(kind, "", "", not_executed=True)
+        retries = retries_among("abc", Retry())
+        fault = Fault(kind, "", "", not_executed=True)
         assert [retries.pause_s(fault, node) > 0 for node in "abcabc"] == [False, False, True] * 2
         assert [retries.pause_s(fault, node) > 0 for node in "aa"] == [False, True], "the call has not moved"

@@ -1,4 +1,7 @@
-"""The options that decide how a client connects."""
+"""The options that decide how a client connects.
+
+The tests with `virtual` use a real node in virtual time. `count_traffic` returns a live count of the clients' dials.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from tests.unit.client.application import NODES, count_traffic
 
 @pytest.mark.parametrize(("keepalive_s", "is_noticed"), [(5, True), (120, False)])
 async def test_keepalive_decides_when_an_idle_client_notices_a_dead_link(virtual, keepalive_s, is_noticed):
+    """16 s after all packets begin to get lost, only the client that pings every 5 s has left the state CONNECTED."""
     await virtual.start(1)
     async with virtual.client(keepalive_s=keepalive_s, discover="none") as client:
         await client.put("k", "v")
@@ -24,6 +28,7 @@ async def test_keepalive_decides_when_an_idle_client_notices_a_dead_link(virtual
 
 
 async def test_a_node_accepts_the_shortest_keepalive(virtual, monkeypatch):
+    """A node drops clients that ping too often. With the shortest interval, the client never has to dial again."""
     [member] = await virtual.start(1)
     assert member.config.grpc_keepalive_min_time <= KEEPALIVE_MIN_S
     sent = count_traffic(monkeypatch)
@@ -37,7 +42,8 @@ async def test_a_node_accepts_the_shortest_keepalive(virtual, monkeypatch):
 async def test_grpcio_gets_the_keepalive_unless_a_channel_option_overrides_it(
     monkeypatch, channel_options, milliseconds
 ):
-    seen, create = [], endpoint.grpc.aio.insecure_channel
+    seen = []
+    create = endpoint.grpc.aio.insecure_channel
 
     def record(address, **arguments):
         seen.append(dict(arguments["options"])["grpc.keepalive_time_ms"])

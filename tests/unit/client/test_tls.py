@@ -14,6 +14,7 @@ KEY = b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n"
 
 
 def test_paths_and_bytes_are_the_same(tmp_path: Path) -> None:
+    """`TLS` reads its files at once, so paths and PEM bytes give equal options. Its `repr` hides the private key."""
     for name, pem in (("ca", CERT), ("cert", CERT), ("key", KEY)):
         (tmp_path / name).write_bytes(pem)
     read = TLS(ca=tmp_path / "ca", cert=str(tmp_path / "cert"), key=tmp_path / "key", server_name="n")
@@ -44,6 +45,7 @@ def test_what_is_wrong_is_named(settings: dict[str, str | bytes], name: str, tex
 
 
 def test_schemes() -> None:
+    """An endpoint's scheme, if it has one, must agree with whether the client uses TLS."""
     assert resolve_endpoints("https://h:1/,h:2", tls=True) == ("h:1", "h:2")
     with pytest.raises(ConfigError, match="without TLS"):
         resolve_endpoints("http://h:1", tls=True)

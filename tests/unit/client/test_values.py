@@ -28,6 +28,7 @@ def test_a_typed_value_comes_back_as_it_was_and_a_wrong_one_names_its_field():
     item = KeyValue(b"k", Json().dumps(order), 1, 1, 1)
     assert item.json() == {"item": "té", "due": "2026-12-01", "prices": ["1.10"]}
     assert item.decode(Json(Order)) == order
+    # A UTF-8 byte order mark is ignored.
     assert Json(Order).loads(b"\xef\xbb\xbf" + item.value) == order
     with pytest.raises(ValueError, match="due"):
         Json(Order).loads(b'{"item": "tea", "due": 3, "prices": []}')
@@ -41,6 +42,7 @@ VALUES = st.lists(st.sampled_from([0, 1, 2, 254, 255]), max_size=3).map(bytes)
 
 @given(VALUES, VALUES, st.integers(0, 3), st.integers(0, 3), st.sampled_from([operator.le, operator.ge]))
 def test_comparisons_with_equality_mean_what_they_say(value, operand, version, number, compare):
+    """etcd has no <= or >=, so the SDK sends < or > with an adjusted operand, which must give the same result."""
     item = KeyValue(b"k", value, 1, 1, version + 1)
     for field, other in (("value", operand), ("version", number)):
         sent = compare(getattr(Key("k"), field), other)
@@ -48,12 +50,15 @@ def test_comparisons_with_equality_mean_what_they_say(value, operand, version, n
 
 
 def test_a_lease_that_is_not_granted_is_not_taken_for_none():
+    """A put with a lease that has no id yet raises, instead of storing a key that never expires."""
     with pytest.raises(ConfigError, match="not been granted"):
         Put("k", "v", lease=AsyncClient("127.0.0.1:1").lease(5)).to_pb(Namespace(b""))
 
 
 def test_durations_may_be_timedeltas():
-    client, second = AsyncClient("127.0.0.1:1", timeout=timedelta(minutes=1)), timedelta(seconds=1)
+    """Each constructor accepts a timedelta and stores it as seconds, so that no attribute is a timedelta."""
+    client = AsyncClient("127.0.0.1:1", timeout=timedelta(minutes=1))
+    second = timedelta(seconds=1)
     assert client._settings()["timeout"] == Timeout(total=60)
 
     async def work(id):
@@ -82,6 +87,7 @@ def test_durations_may_be_timedeltas():
 
 @pytest.mark.parametrize("module", [raftkv, blocking])
 def test_help_shows_the_text_and_not_where_it_is(module):
+    """The blocking classes have docstrings like "See `AsyncClient.put`", which get the full text at run time."""
     classes = [each for name in module.__all__ if inspect.isclass(each := getattr(module, name))]
     members = [member for each in classes for name, member in inspect.getmembers(each) if name[0] != "_"]
     assert [text for each in (*classes, *members) if (text := inspect.getdoc(each) or "").startswith("See `")] == []
@@ -89,6 +95,7 @@ def test_help_shows_the_text_and_not_where_it_is(module):
 
 
 def test_handles_say_what_they_are():
+    """The `repr` of a handle shows its name, and none is Python's default with a memory address."""
     client = Client("127.0.0.1:1")
     handles = [client.lock("x"), client.election("x"), client.watch("x"), blocking.Queue(client, "x").take()]
     handles += [kind(client, "x") for kind in (blocking.Queue, blocking.Counter, blocking.EventLog, blocking.KeyCache)]

@@ -1,4 +1,13 @@
-"""The choices of `ClusterView`, after the events that a test gives it."""
+"""`ClusterView` chooses the node for each request. The tests give it events by hand, and no server takes part.
+
+With the routing "auto", linearizable reads go to the leader. Writes outside a session go to a follower, which can still
+report their outcome if the leader dies. But a follower must be *proven*: it must have answered since the last event,
+such as a new leader or any broken connection. That keeps writes away from a frozen former leader.
+
+On etcd, writes go to the leader instead, and are *held* in the client while the leader may be gone, until
+`release_writes`. `on_no_sessions` shows that a node has only etcd's API, and `on_session_message` that it is raftkv.
+The arguments of `on_leader` are a term and its leader's member id, or 0 if that is unknown.
+"""
 
 from __future__ import annotations
 
@@ -17,32 +26,37 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.view import ClusterView
 
 
-class Stub(Node):
+class FakeNode(Node):
+    """A node without a real connection. It counts as connected while `ready` is set."""
+
     def __init__(self, member_id):
         super().__init__(f"node {member_id}", Breaker(BreakerConfig(), lambda: 0.0, lambda state: None))
-        self.member_id, self.ready = member_id, True
+        self.member_id = member_id
+        self.ready = True
 
     def is_ready(self):
         return self.ready
 
 
 def make(routing="auto", size=3, seed=5):
-    stubs = [Stub(number + 1) for number in range(size)]
+    """Return a view and its nodes, with the member ids 1, 2 and so on. The first leads term 2, and all are proven."""
+    nodes = [FakeNode(number + 1) for number in range(size)]
     view = ClusterView(routing, random.Random(seed), Mock())
-    view.set_nodes(stubs)
+    view.set_nodes(nodes)
     view.on_leader(2, 1)
-    hear_all(view, stubs)
-    return view, stubs
+    hear_all(view, nodes)
+    return view, nodes
 
 
-def hear_all(view, stubs):
-    for stub in stubs:
-        view.on_probe_answered(stub, 0.0)
+def hear_all(view, nodes):
+    """Prove each of the nodes by an answered probe."""
+    for node in nodes:
+        view.on_probe_answered(node, 0.0)
 
 
-def disconnect(view, stub):
-    stub.ready = False
-    view.on_disconnected(stub)
+def disconnect(view, node):
+    node.ready = False
+    view.on_disconnected(node)
 
 
 @pytest.mark.parametrize(
@@ -58,51 +72,59 @@ def disconnect(view, stub):
     ],
 )
 def test_each_purpose_goes_to_its_kind_of_node(routing, purpose, is_leader):
-    view, stubs = make(routing)
-    assert (view.pick(purpose) is stubs[0]) is is_leader
+    view, nodes = make(routing)
+    assert (view.pick(purpose) is nodes[0]) is is_leader
 
 
 def test_a_choice_is_sticky_until_its_reason_is_gone():
-    view, stubs = make()
+    """Writes stay with one follower until it becomes the leader, stops answering or loses its connection."""
+    view, nodes = make()
     first = view.pick(RoutingPurpose.WRITE)
     assert all(view.pick(RoutingPurpose.WRITE) is first for _ in range(20))
     view.on_leader(3, first.member_id)
-    hear_all(view, stubs)
+    hear_all(view, nodes)
     second = view.pick(RoutingPurpose.WRITE)
     assert second is not first
     view.on_probe_unanswered(second, 0)
-    hear_all(view, [each for each in stubs if each is not second])
+    hear_all(view, [each for each in nodes if each is not second])
     third = view.pick(RoutingPurpose.WRITE)
     assert third not in (first, second)
     third.ready = False
-    assert view.pick(RoutingPurpose.WRITE) is first  # the leader, rather than a silent node
-    assert {first, second, third} == set(stubs)
+    # The leader is better than the follower that does not answer.
+    assert view.pick(RoutingPurpose.WRITE) is first
+    assert {first, second, third} == set(nodes)
 
 
 def test_after_an_election_the_new_leader_takes_writes_until_another_node_is_proven():
-    """Otherwise the previous leader might get the writes, although it is frozen with its connections open."""
+    """Writes do not go to the previous leader without proof, because it may be frozen with its connections open."""
     view, (frozen, writer, other) = make()
     view.on_leader(3, writer.member_id)
     hear_all(view, [writer])
     assert view.pick(RoutingPurpose.WRITE) is writer
     hear_all(view, [other])
     assert view.pick(RoutingPurpose.WRITE) is other
-    view.on_disconnected(Stub(9))  # a connection broke, so earlier answers of `other` prove nothing
+    # Any broken connection, here that of an unrelated node, cancels the earlier proofs.
+    view.on_disconnected(FakeNode(9))
     assert view.pick(RoutingPurpose.WRITE) is writer
+    # The previous leader answers again, and so counts as a follower.
     hear_all(view, [frozen])
     assert view.pick(RoutingPurpose.WRITE) is frozen  # it answers again
-    assert view.pick(RoutingPurpose.READ) is writer  # reads go to the leader in any case
+    # Reads go to the leader in any case.
+    assert view.pick(RoutingPurpose.READ) is writer
 
 
 @pytest.mark.parametrize("purpose", list(RoutingPurpose))
 def test_while_nodes_report_no_leader_an_old_report_of_another_counts_for_nothing(purpose):
+    """While the followers report NOT_SERVING, an unproven leader may be frozen, and is avoided until it answers."""
     view, (frozen, follower, other) = make()
     follower.health = other.health = Health.NOT_SERVING
-    view.on_disconnected(Stub(9))
+    # Any broken connection cancels the earlier proofs.
+    view.on_disconnected(FakeNode(9))
     hear_all(view, [follower])
     assert view.pick(purpose) is follower
     assert not view.has_better_node(follower)
-    hear_all(view, [frozen])  # it was not frozen; the other two are cut off
+    # The leader answers, so it is not frozen, and the other two are cut off.
+    hear_all(view, [frozen])
     assert view.pick(purpose) is frozen
     assert view.has_better_node(follower)
     assert not view.has_better_node(frozen)
@@ -119,46 +141,47 @@ def test_clients_spread_over_the_followers():
 @pytest.mark.parametrize(
     "spoil",
     [
-        lambda stub: setattr(stub, "suspect", True),
-        lambda stub: setattr(stub, "health", Health.NOT_SERVING),
-        lambda stub: setattr(stub, "is_learner", True),
-        lambda stub: [stub.breaker.failed(0) for _ in range(5)],
+        lambda node: setattr(node, "suspect", True),
+        lambda node: setattr(node, "health", Health.NOT_SERVING),
+        lambda node: setattr(node, "is_learner", True),
+        lambda node: [node.breaker.failed(0) for _ in range(5)],
     ],
 )
 def test_a_doubtful_node_is_used_only_if_there_is_no_other(spoil):
-    view, stubs = make()
-    for follower in stubs[1:]:
+    """A node is doubtful if it is silent, does not serve, is a learner, or has an open circuit breaker."""
+    view, nodes = make()
+    for follower in nodes[1:]:
         spoil(follower)
-    assert view.pick(RoutingPurpose.WRITE) is stubs[0]
-    view, stubs = make()
-    for stub in stubs:
-        spoil(stub)
+    assert view.pick(RoutingPurpose.WRITE) is nodes[0]
+    view, nodes = make()
+    for node in nodes:
+        spoil(node)
     assert view.pick(RoutingPurpose.WRITE) is not None
 
 
 def test_without_a_connected_node_none_is_picked():
-    view, stubs = make()
-    for stub in stubs:
-        stub.ready = False
+    view, nodes = make()
+    for node in nodes:
+        node.ready = False
     assert view.pick(RoutingPurpose.READ) is None
     assert not view.any_ready(())
-    stubs[2].ready = True
-    stubs[2].is_in_other_cluster = True
+    nodes[2].ready = True
+    nodes[2].is_in_other_cluster = True
     assert view.pick(RoutingPurpose.READ) is None
 
 
 def test_a_node_that_failed_this_request_is_tried_last():
-    view, stubs = make()
-    assert view.pick(RoutingPurpose.READ, {stubs[0]}) in stubs[1:]
-    assert view.pick(RoutingPurpose.READ, set(stubs)) is stubs[0]
-    assert view.any_ready({stubs[0]})
-    assert not view.any_ready(set(stubs))
+    """The set holds the nodes to avoid. If it has all nodes, the usual choice, the leader, applies."""
+    view, nodes = make()
+    assert view.pick(RoutingPurpose.READ, {nodes[0]}) in nodes[1:]
+    assert view.pick(RoutingPurpose.READ, set(nodes)) is nodes[0]
+    assert view.any_ready({nodes[0]})
+    assert not view.any_ready(set(nodes))
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 3))))
 def test_knowledge_of_the_leader_never_goes_back(answers):
     view = ClusterView("auto", random.Random(0), Mock())
-    known = {}
     for term, leader in answers:
         before = (view.term, view.leader_id)
         view.on_leader(term, leader)
@@ -166,7 +189,6 @@ def test_knowledge_of_the_leader_never_goes_back(answers):
         if view.term == before[0] and before[1]:
             # Within a term there is one leader; only a lying server could name a second one.
             assert view.leader_id != 0
-        known[view.term] = view.leader_id
 
 
 @given(st.binary())
@@ -183,12 +205,14 @@ def test_health_requests_have_the_bytes_of_the_real_messages():
 
 
 def test_writes_to_etcd_go_to_its_leader_and_wait_while_it_is_gone():
+    """After a timeout at etcd's leader, writes are held until a new leader is known."""
     view, (leader, follower, other) = make()
     view.on_no_sessions(leader)
     assert view.pick(RoutingPurpose.WRITE) is leader
     view.on_no_response(leader, 0, timed_out=True)
     assert view.must_hold_writes()
-    view.on_leader(2, leader.member_id)  # from a follower that has not noticed yet
+    # A follower that has not noticed the failure still names the old leader, which does not end the hold.
+    view.on_leader(2, leader.member_id)
     hear_all(view, [follower])
     assert view.must_hold_writes()
     view.on_leader(3, 0)
@@ -199,40 +223,46 @@ def test_writes_to_etcd_go_to_its_leader_and_wait_while_it_is_gone():
 
 
 def test_writes_are_not_held_back_for_a_leader_that_is_back_or_only_out_of_reach():
+    """The hold ends if etcd's leader answers again, or if it works although this client cannot reach it."""
     view, (leader, *others) = make()
     view.on_no_sessions(leader)
     disconnect(view, leader)
     leader.ready = True
     hear_all(view, [leader])
     assert not view.must_hold_writes()
+    # `release_writes` says that the unreachable leader works. Later events in the same term do not renew the hold.
     disconnect(view, leader)
     view.release_writes()
-    view.on_disconnected(Stub(9))
+    view.on_disconnected(FakeNode(9))
     assert not view.must_hold_writes()
     hear_all(view, others)
     assert view.pick(RoutingPurpose.WRITE) in others
-    view.on_leader(3, 0)  # an election whose winner is not known yet
+    # An election whose winner is not known yet does renew it.
+    view.on_leader(3, 0)
     assert view.must_hold_writes()
-    view.on_leader(3, 9)  # the leader is not among the endpoints
+    # A leader that is not among the endpoints holds nothing up.
+    view.on_leader(3, 9)
     assert not view.must_hold_writes()
-    others[0].member_id, others[0].ready = 0, False
-    assert view.must_hold_writes()  # the endpoint with an unknown member id may be the leader
+    # But a disconnected endpoint with an unknown member id may be that leader.
+    others[0].member_id = 0
+    others[0].ready = False
+    assert view.must_hold_writes()
 
 
 @pytest.mark.parametrize("routing", ["auto", "leader", "any"])
 def test_writes_are_held_back_only_for_etcd_and_only_with_automatic_routing(routing):
     view, (leader, *_) = make(routing)
-    if routing != "auto":
-        view.on_no_sessions(leader)
-    else:
-        view.on_no_sessions(leader)
-        view.on_session_message(leader)  # a later answer showed that it is raftkv
+    view.on_no_sessions(leader)
+    if routing == "auto":
+        # A later answer shows that the cluster is raftkv after all.
+        view.on_session_message(leader)
     disconnect(view, leader)
     assert not view.must_hold_writes()
     assert view.pick(RoutingPurpose.WRITE) is not leader
 
 
 def test_a_leader_that_was_only_out_of_reach_is_waited_for_when_it_fails_again():
+    """`release_writes` lasts only until the leader answers again, so a second failure in the same term holds writes."""
     view, (leader, *_) = make()
     view.on_no_sessions(leader)
     for _ in range(2):
@@ -246,20 +276,27 @@ def test_a_leader_that_was_only_out_of_reach_is_waited_for_when_it_fails_again()
 
 
 def test_a_header_that_a_proxy_has_passed_on_does_not_make_it_raftkv():
+    """Only raftkv names the leader in a header, but etcd's grpc-proxy passes that on without offering raftkv's API.
+
+    The proxy's lack of raftkv's health service gives it away.
+    """
     view, (proxy,) = make(size=1)
     header = ResponseHeader(member_id=1, raft_term=2, leader=1)
     view.on_health(proxy, Health.SERVICE_UNKNOWN)
     view.on_header(proxy, header)
-    assert (view.is_raftkv, view.is_etcd) == (False, False)
+    assert view.is_raftkv is False
+    assert view.is_etcd is False
     view.on_no_sessions(proxy)
     view.on_header(proxy, header)
     assert view.is_etcd
-    view.on_connected(proxy, 0.0)  # another server has taken the address
+    # After a reconnect, another server may have the address, so the header counts again.
+    view.on_connected(proxy, 0.0)
     view.on_header(proxy, header)
     assert view.is_raftkv
 
 
 def test_a_proxy_among_the_nodes_of_raftkv_is_used_last():
+    """The session stream avoids an endpoint with only etcd's API, although that endpoint stands for the leader."""
     view, (proxy, direct) = make(size=2)
     view.on_session_message(direct)
     view.on_no_sessions(proxy)

@@ -1,4 +1,9 @@
-"""`WaitingLines` lets the first waiter for each lock open a call, and gives the spare streams to the next ones."""
+"""`WaitingLines` lets the first waiter for each lock open a call, and gives the spare streams to the next ones.
+
+A waiter's place in its lock's queue is its fencing token, lowest first. The fake connection has streams for three
+calls, but the first waiter of a lock may call even beyond that. `calling` is the set of the waiters whose turn has
+come.
+"""
 
 import asyncio
 from types import SimpleNamespace
@@ -60,6 +65,7 @@ async def test_the_first_waiter_for_each_lock_calls_although_no_stream_is_spare(
 
 
 async def test_the_first_in_the_queue_calls_although_it_learns_of_its_place_last(waiters):
+    """Waiters 3, 4 and 5 take the three streams. Waiter 1 joins later, and calls because it is now the first."""
     await waiters.join(b"a", 3, 4, 5, 6, 1, 2)
     assert waiters.calling == {1, 3, 4, 5}
     await waiters.leave(1)

@@ -1,4 +1,10 @@
-"""A watch without a start revision reports the writes after its opening, and none from before."""
+"""A watch without a start revision reports the writes after its opening, and none from before.
+
+A watch prefers a follower, which may lag behind a write that the leader has acknowledged. So after opening the watch,
+the client reads the cluster's revision with one call, and drops the events up to it.
+
+The nodes are real, and the time is virtual. `network.drop` loses all packets between two groups of processes.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +110,7 @@ async def test_a_watch_that_is_opened_as_the_leader_freezes_does_not_report_an_e
 
 
 async def test_a_watch_misses_nothing_after_the_cluster_was_replaced_by_a_younger_one(virtual: Cluster) -> None:
+    """The client has seen revisions beyond those of the new cluster, and must not drop events up to them."""
     members = await virtual.start(3)
     async with virtual.client() as client:
         for _ in range(20):

@@ -1,7 +1,8 @@
-"""Situations in which a timing rule of the SDK matters. Real nodes, virtual time. Each returns what callers lose.
+"""Situations in which a timing rule of the SDK matters. Each scenario returns what callers lose.
 
-Virtual nodes have infinite speed, so `Backlog` gives a price to what clients send. Ten clients at these prices stand
-for some hundreds at real ones.
+The nodes and the SDK are real, and the network and the clocks are simulated. test_timing.py names the rule for each
+scenario. Virtual nodes have infinite speed, so `Backlog` gives a price to what clients send. Ten clients at these
+prices stand for some hundreds at real ones.
 """
 
 from __future__ import annotations
@@ -19,23 +20,31 @@ from tests.support.virtual.loop import running
 from tests.unit.client.application import NODES, Application, count_traffic, like_tls, started
 
 FLEET = 10
-STEADY = {"heartbeat_ms": 1000, "election_ms": 10_000}  # no stall causes an election
+# With these settings, no stall causes an election.
+STEADY = {"heartbeat_ms": 1000, "election_ms": 10_000}
 
 
 class Backlog:
-    """How long a request would wait at a node, if from now on each call, ping and handshake took this long."""
+    """Computes how long a request would wait at `nodes`, if from now on each call, ping and handshake had this price.
+
+    It only keeps account, and does not slow the nodes down.
+    """
 
     def __init__(self, patch, *, call_s=0.0, handshake_s=0.0, nodes=NODES):
-        self._nodes, self.longest_s, self._free_at = nodes, 0.0, defaultdict(float)
+        self._nodes = nodes
+        self.longest_s = 0.0
+        self._free_at = defaultdict(float)
         self._charge(patch, MethodServer, "serve", call_s)
         self._charge(patch, Connection, "_count_ping", call_s)
         self._charge(patch, Server, "_on_accepted", handshake_s)
 
     def _charge(self, patch, owner, name, cost_s):
+        """Make each call of the method add `cost_s` to the queue of the node that runs it."""
         original = getattr(owner, name)
 
         def charged(*arguments, **options):
-            node, now = running().name, running().scheduler.now
+            node = running().name
+            now = running().scheduler.now
             self._free_at[node] = max(self._free_at[node], now) + cost_s * (node in self._nodes)
             self.longest_s = max(self.longest_s, self._free_at[node] - now)
             return original(*arguments, **options)
@@ -66,6 +75,7 @@ async def seconds_of(awaitable):
 
 
 async def connected(virtual, stack, **options):
+    """Return a client that has found the leader and opened its session."""
     client = await stack.enter_async_context(virtual.client(timeout=60, **options))
     await asyncio.sleep(1)
     await client.put("k", "v")
@@ -74,6 +84,7 @@ async def connected(virtual, stack, **options):
 
 @contextlib.contextmanager
 def slow_replication(virtual, delay_s):
+    """Add `delay_s` to each message between nodes during the block."""
     arrival = virtual.network.arrival
     virtual.network.arrival = lambda *ends: arrival(*ends) + delay_s * ("clients" not in ends)
     yield
@@ -98,6 +109,7 @@ async def backlog_beside_slow_replication(virtual, patch):
 
 
 async def _put_after(virtual, patch, event):
+    """Run `event(client, leader, *followers)`, and then return the seconds of a put that must fail over."""
     members = await leader_and_followers(virtual, **STEADY)
     async with contextlib.AsyncExitStack() as stack:
         client = await connected(virtual, stack)
@@ -144,6 +156,7 @@ async def failure_after_one_slow_put(virtual, patch):
 
 
 async def _stall(members, seconds, times):
+    """Freeze all members `times` times, with 0.1 s in between."""
     for _ in range(times):
         for member in members:
             member.loop.stall(seconds)
@@ -151,6 +164,7 @@ async def _stall(members, seconds, times):
 
 
 async def repeated_lists_on_overloaded_nodes(virtual, patch):
+    """Return the number of retries in a second series of stalls, after the clients could adapt to the first."""
     members = await virtual.start(3, **STEADY)
     fleet = fleet_of(virtual, calls=("list",))
     async with started(*fleet, settle_s=2):
@@ -161,6 +175,8 @@ async def repeated_lists_on_overloaded_nodes(virtual, patch):
 
 
 async def _failure_after_stalls(virtual, patch, stalls_s, pause_s):
+    """Delay one probe by each of `stalls_s`, wait for `pause_s`, and return the seconds of a put that fails over."""
+
     async def event(client, leader, *_):
         [endpoint] = client._context.pool.select(leader.config.listen_client)
         for stall_s in stalls_s:
@@ -181,6 +197,7 @@ async def failure_long_after_an_overload(virtual, patch):
 
 
 async def _breakers_opened(virtual, seconds):
+    """Return how many circuit breakers open while the leader is frozen for `seconds`."""
     leader, *_ = await leader_and_followers(virtual, **STEADY)
     async with started(Application(virtual.client(), calls=("get",), ttl=60), settle_s=1) as app:
         leader.loop.stall(seconds)
@@ -199,10 +216,12 @@ async def freezes_that_open_no_breaker(virtual, patch):
 
 
 async def repeated_logins_at_a_busy_node(virtual, patch):
+    """Return how often a login is repeated if it freezes its node for 1.5 s."""
     await virtual.start(3, **STEADY)
     async with virtual.client(user="root", password="secret") as client:
         await asyncio.sleep(1)
-        serve, sent = MethodServer.serve, count_traffic(patch)
+        serve = MethodServer.serve
+        sent = count_traffic(patch)
 
         def serve_slowly(server, call):
             running().stall(1.5 * call.headers[":path"].endswith("/Authenticate"))
@@ -214,6 +233,7 @@ async def repeated_logins_at_a_busy_node(virtual, patch):
 
 
 async def _stop(virtual, patch, chosen):
+    """Stop the leader, and return the longest backlog at the slice `chosen` of [leader, follower, follower]."""
     patch.setattr(assembly, "SHUTDOWN_DELAY_PER_CLIENT_S", 10)
     members = await leader_and_followers(virtual, **STEADY)
     async with started(*fleet_of(virtual, calls=(), size=2 * FLEET, discover="none", routing="leader"), settle_s=2):
@@ -234,6 +254,7 @@ async def backlog_beside_a_stopping_node(virtual, patch):
 
 
 async def _return_of_a_node(virtual, patch, handshake_s, **options):
+    """Restart a follower, and return the longest backlog that the handshakes of 30 clients cause."""
     _, returning, _ = await leader_and_followers(virtual, **STEADY)
     async with started(*fleet_of(virtual, calls=(), size=3 * FLEET, **options), settle_s=1):
         await returning.crash()
@@ -250,6 +271,7 @@ async def backlog_of_a_returning_node_with_tls(virtual, patch):
 
 
 async def _pause(virtual, patch, size, seconds):
+    """Freeze the leader of `size` nodes for `seconds`, and return the longest backlog that redials cause."""
     await virtual.start(size, **STEADY)
     async with started(*fleet_of(virtual, period_s=0.2), settle_s=1):
         virtual.leaders()[0].loop.stall(seconds)
@@ -265,6 +287,7 @@ async def backlog_after_a_pause_of_the_only_node(virtual, patch):
 
 
 async def put_after_many_forgotten_connections(virtual, patch):
+    """Return the seconds of a put after the connection has gone silent for the fifth time, 11 s after the fourth."""
     await virtual.start(1)
     async with contextlib.AsyncExitStack() as stack:
         client = await connected(virtual, stack)
@@ -276,8 +299,12 @@ async def put_after_many_forgotten_connections(virtual, patch):
 
 
 async def _handshakes_before_the_first_put(virtual, patch, handshake_s, turn_s):
-    """Each of them takes CPU time from the first handshakes of other clients."""
-    members, sent = await virtual.start(3, **STEADY), count_traffic(patch)
+    """Return the number of dials until a new TLS client's first put. Each takes processor time from other clients.
+
+    The nodes answer after `handshake_s`, and each iteration of the client's event loop takes `turn_s`.
+    """
+    members = await virtual.start(3, **STEADY)
+    sent = count_traffic(patch)
 
     async def keep_busy():
         while turn_s:
@@ -305,6 +332,7 @@ async def handshakes_of_a_new_client_on_a_busy_machine(virtual, patch):
 
 
 async def _member_lists_after_a_move(virtual, patch, seconds, **options):
+    """Return the number of reads of the member list within `seconds` after a transfer of the leadership."""
     _, follower, _ = await leader_and_followers(virtual, **STEADY)
     fleet = fleet_of(virtual, calls=(), **options)
     async with started(*fleet, settle_s=10):
@@ -333,6 +361,7 @@ async def member_lists_during_a_slow_election(virtual, patch):
 
 
 async def put_after_the_removal_of_all_endpoints(virtual, patch):
+    """Remove both members that five clients were given, and return the seconds until each client has made a put."""
     members = await virtual.start(5)
     removed = [each for each in members if each not in virtual.leaders()][:2]
     async with contextlib.AsyncExitStack() as stack:
