@@ -73,6 +73,9 @@ async def test_a_call_without_room_in_time_exceeds_its_deadline_and_frees_nothin
     with pytest.raises(DeadlineExceeded) as caught:
         await calls.enter(call(0.01))
     assert caught.value.code == "CLIENT_BUSY"
+    # The only slot is still taken, so the next call times out too.
+    with pytest.raises(DeadlineExceeded):
+        await calls.enter(call(0.01))
     calls.leave(only)
     await calls.enter(call())
 
