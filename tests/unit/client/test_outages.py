@@ -13,6 +13,7 @@ import pickle
 import pytest
 
 from raftkv.client import AsyncClient, DeadlineExceeded, NoLeaderInTime, OutcomeUnknown, RaftkvError, Retry, Unavailable
+from raftkv.client.connections import local_cluster
 from raftkv.client.connections.local_cluster import LocalNodes
 from raftkv.common import supervisor_record
 from raftkv.local.layout import Layout, NodeSpec
@@ -126,8 +127,12 @@ async def test_a_cluster_at_other_addresses_is_named_and_not_used(virtual, tmp_p
         pytest.param({"base_port": 3379}, "127.0.0.1:2379", id="the program has named the server"),
     ],
 )
-async def test_the_server_at_the_default_address_is_no_surprise(virtual, tmp_path, caplog, state_file, endpoints):
+async def test_the_server_at_the_default_address_is_no_surprise(
+    virtual, tmp_path, caplog, monkeypatch, state_file, endpoints
+):
     """A client warns if it reaches another server while a local cluster runs elsewhere. None of these cases is that."""
+    # The warning is logged only once per process, so forget whether an earlier test has caused it.
+    monkeypatch.setattr(local_cluster, "_reported", {})
     await cluster_up(virtual, tmp_path)
     save_state_file(tmp_path, **state_file)
     async with AsyncClient(endpoints) as client:
