@@ -1,4 +1,4 @@
-"""The background tasks that watch the nodes."""
+"""A closed client starts no more background tasks. The client's only endpoint is a port where nobody listens."""
 
 import asyncio
 
@@ -8,7 +8,10 @@ from tests.support.ports import own_port
 
 
 async def test_a_health_report_during_close_starts_no_task():
-    """The cancellation needs several iterations to reach a health stream, and a node may report meanwhile."""
+    """Neither a late health report nor any work that is requested in response starts a task.
+
+    The cancellation needs several iterations to reach a health stream, and a node may report meanwhile.
+    """
     client = AsyncClient(f"127.0.0.1:{own_port()}")
     pool = client._context.pool
     pool.ensure_open()
@@ -16,4 +19,5 @@ async def test_a_health_report_during_close_starts_no_task():
     await client.close()
     tasks = asyncio.all_tasks()
     pool.view.on_health(pool.endpoints[0], Health.NOT_SERVING)
+    pool.tasks.spawn(lambda: asyncio.sleep(1), "late work")
     assert asyncio.all_tasks() <= tasks
