@@ -3,7 +3,8 @@
 A watch prefers a follower, which may lag behind a write that the leader has acknowledged. So after opening the watch,
 the client reads the cluster's revision with one call, and drops the events up to it.
 
-The nodes are real, and the time is virtual. `network.drop` loses all packets between two groups of processes.
+The nodes are real, and the time is virtual. `network.drop` loses all packets between two groups of processes. A sleep
+of 11 s only makes the client and the cluster idle before the scenario begins.
 """
 
 from __future__ import annotations
