@@ -1,4 +1,4 @@
-"""Helpers for tests that call Lock and Election."""
+"""Functions that call the Lock and Election services of a `Served` node through gRPC. Nothing is faked here."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ def elections(served: Served):
 
 
 async def grant(served: Served, lease: int) -> int:
+    """Grant a lease with this ID and a TTL of 60 s, and return the ID."""
     await served.propose(CommandKind.LEASE_GRANT, lease_pb2.LeaseGrantRequest(ID=lease, TTL=60))
     return lease
 
@@ -31,20 +32,24 @@ async def revoke(served: Served, *leases: int) -> None:
 
 
 def keys(served: Served, prefix: bytes) -> list[bytes]:
+    """Return the keys with this prefix, read directly from the node's state."""
     range_end = prefix[:-1] + bytes((prefix[-1] + 1,))
     return [kv.key for kv in served.node.machine.range(kv_pb2.RangeRequest(key=prefix, range_end=range_end)).kvs]
 
 
 def lock(served: Served, name: bytes, lease: int, **options: Any) -> asyncio.Future[lock_pb2.LockResponse]:
+    """Start a Lock call in the background."""
     return asyncio.ensure_future(lock_now(served, name, lease, **options))
 
 
 async def lock_now(served: Served, name: bytes, lease: int, **options: Any) -> lock_pb2.LockResponse:
+    """Call Lock, and wait for its response."""
     return await locks(served).Lock(lock_pb2.LockRequest(name=name, lease=lease), **options)
 
 
 async def waiting(served: Served, name: bytes, count: int) -> None:
-    """Wait until the queue has `count` keys and all calls but the first wait."""
+    """Wait until the queue of `name` has `count` keys, and every call but the first waits for its turn."""
+    # A waiting call has two watches: one on its own key, and one on the key before it.
     await eventually(lambda: len(served.services.watches) >= 2 * (count - 1))
     assert len(keys(served, name + b"/")) == count
 

@@ -1,7 +1,9 @@
-"""A real node with its storage in memory, and a client that calls it without the SDK.
+"""Real nodes with their storage in memory, and a client that calls them without the SDK.
 
-`serve` runs one node on the real loop, with sockets and threads, and grpcio as an independent client. `serve_three`
-runs a cluster in virtual time, for tests that need a follower, a lost leader or a long wait.
+Raft, the state machine, the services and the RPC server are the product's. Only the disk is faked in `serve`, which
+runs one node on the real event loop, with sockets and threads, and with grpcio as an independent client. `serve_three`
+also fakes the clock, the threads and the network: it runs a cluster in virtual time, for tests that need a follower, a
+lost leader or a long wait.
 """
 
 from __future__ import annotations
@@ -33,14 +35,25 @@ from tests.support.waiting import eventually
 
 
 class Served:
-    """A node that has just begun to serve, and a channel to it. `member` is its process in virtual time."""
+    """A node that has just begun to serve, and a gRPC channel to it.
+
+    `parts` is the assembled node, and `node` is its `NodeApi`. `kv`, `lease`, `cluster` and `maintenance` are gRPC
+    stubs. `member` is the node's process in virtual time, or None on the real event loop.
+    """
 
     def __init__(self, parts: assembly.Node, address: str, channel: Any, member: Member | None = None) -> None:
-        self.parts, self.address, self.channel, self.member = parts, address, channel, member
-        self.node, self.services = parts.api, parts.services
-        self.kv, self.lease = stub(kv_pb2, channel), stub(lease_pb2, channel)
-        self.cluster, self.maintenance = stub(cluster_pb2, channel), stub(maintenance_pb2, channel)
-        self._first_index, self._earlier_barriers = parts.raft.log.last + 1, self.node.measures.reads.count
+        self.parts = parts
+        self.address = address
+        self.channel = channel
+        self.member = member
+        self.node = parts.api
+        self.services = parts.services
+        self.kv = stub(kv_pb2, channel)
+        self.lease = stub(lease_pb2, channel)
+        self.cluster = stub(cluster_pb2, channel)
+        self.maintenance = stub(maintenance_pb2, channel)
+        self._first_index = parts.raft.log.last + 1
+        self._earlier_barriers = self.node.measures.reads.count
 
     async def raw(self, method: str, request: bytes, **options: Any) -> bytes:
         """Call a method with arbitrary bytes."""
@@ -57,7 +70,7 @@ class Served:
 
     @property
     def entries(self) -> list[Entry]:
-        """What the test has added to the log."""
+        """The entries that the node has appended to its log since the test began."""
         log = self.parts.storage.log
         return log.entries(self._first_index, log.last_index() + 1, 1 << 40)
 
@@ -83,6 +96,7 @@ class Served:
         self.parts.runtime.driver.run = lambda **_: None
 
     def release(self) -> None:
+        """Undo `hold`."""
         del self.parts.runtime.driver.run
         self.parts.turn_scheduler.schedule()
 
@@ -108,8 +122,12 @@ async def serve(**settings: Any) -> AsyncIterator[Served]:
 
 @contextlib.asynccontextmanager
 async def _serve(config: NodeConfig) -> AsyncIterator[Served]:
-    storage, tls, published, done = Storage(config, Disk(Store(1))), NodeTls(config), asyncio.Event(), asyncio.Event()
-    exit_fatal = storage.exit_fatal = mock.Mock()  # instead of ending the test's own process
+    storage = Storage(config, Disk(Store(1)))
+    tls = NodeTls(config)
+    published = asyncio.Event()
+    done = asyncio.Event()
+    # The real `exit_fatal` would end the test's own process.
+    exit_fatal = storage.exit_fatal = mock.Mock()
     node = assembly.Node(config, Environment.real(tls), storage, tls)
     node.on_published = published.set
     address = f"127.0.0.1:{await node.client_server.bind('127.0.0.1:0')}"
@@ -118,7 +136,8 @@ async def _serve(config: NodeConfig) -> AsyncIterator[Served]:
         with contextlib.closing(node):
             async with node.tasks.group:
                 node.start()
-                node.raft.campaign()  # saves the election timeout
+                # An immediate campaign saves the wait for the election timeout.
+                node.raft.campaign()
                 await node.client_server.start()
                 await done.wait()
                 with mock.patch.multiple(assembly, SHUTDOWN_DELAY_S=0, SHUTDOWN_GRACE_S=0):
@@ -137,19 +156,21 @@ async def _serve(config: NodeConfig) -> AsyncIterator[Served]:
 
 
 async def serve_three(virtual: Cluster, **settings: Any) -> list[Served]:
-    """Start n1, which leads, n2 and n3."""
+    """Start three nodes in virtual time, and return the leader n1 and its followers n2 and n3."""
     members = await virtual.start(3, **settings)
-    [leader], first = virtual.leaders(), members[0].node.api
+    [leader] = virtual.leaders()
+    first = members[0].node.api
     if leader is not members[0]:
         await leader.call(leader.node.api.transfer_leadership(first.node_id, None))
-    await asyncio.sleep(0.2)  # for the new leader's first entry, and the reads that follow it
+    # Let the new leader commit its first entry, and answer the reads that wait for that entry.
+    await asyncio.sleep(0.2)
     addresses = [(member, member.config.listen_client) for member in members]
     limits = Limits(keepalive_s=3600)
     return [Served(member.node, address, Channel(address, limits), member) for member, address in addresses]
 
 
 async def lose_leader(three: list[Served], seconds: float) -> Served:
-    """Freeze n1 and n3 for this long. Returns n2, as soon as it knows no leader."""
+    """Freeze n1 and n3 for `seconds`, and return n2 as soon as it knows no leader."""
     for served in three[::2]:
         served.member.loop.stall(seconds)
     await eventually(lambda: not three[1].node.leader, timeout_s=seconds)

@@ -1,4 +1,8 @@
-"""The age that a node reports is never too low."""
+"""The age that a node reports is never too low.
+
+A read may allow a staleness or require a revision. `Freshness` serves it locally if the last completed linearizable
+read began recently enough. It adds 1% to that age for clock drift, and starts such reads itself when needed.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ SECOND = 1_000_000
 
 
 def resolved(freshness: Freshness, **bounds: int) -> tuple[bool, int]:
+    """Return whether a node at revision 7 serves this read locally, and the age in microseconds that it reports."""
     request = RangeRequest(**bounds)
     freshness.choose_read_mode(request, 7)
     return request.serializable, request.max_staleness_us
@@ -19,12 +24,15 @@ def test_the_age_counts_from_the_question_to_the_leader_and_not_from_its_answer(
     reads: list[Waiter] = []
     now = 0.0
     freshness = Freshness(reads.append, lambda: now)
+    # No age is known yet, so the request goes to the leader, and a linearizable read starts at time 0.
     assert resolved(freshness, max_staleness_us=999 * SECOND) == (False, 0)
-    now = 100.0  # the process was paused, and the answer has waited in a buffer
+    # The process was paused, and the answer has waited in a buffer. No second read starts while the first is open.
+    now = 100.0
     freshness.refresh()
     reads.pop().set_result(None)
     assert resolved(freshness, max_staleness_us=999 * SECOND) == (True, 101 * SECOND)
     assert not reads
+    # The state is too old for this request, which starts a new read.
     assert resolved(freshness, max_staleness_us=50 * SECOND) == (False, 0)
     reads.pop().set_result(None)
     assert resolved(freshness, max_staleness_us=50 * SECOND) == (True, 0)

@@ -1,4 +1,7 @@
-"""The table is complete, and its texts are those of etcd."""
+"""The table that maps a node's errors to gRPC statuses is complete, and its texts are those of etcd.
+
+A status's `executed` tells the client whether the request may have had an effect.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +42,13 @@ def test_names_are_upper_snake_and_texts_carry_a_prefix() -> None:
 
 @pytest.mark.parametrize("code", RefusalCode)
 def test_a_refusal_by_the_data_was_never_executed(code: RefusalCode) -> None:
+    # The refusal carries the current revision 9 and the compact revision 4.
     answer = status_for_error(Refused(Refusal(code, 9, 4)), method="Put", mutates=True)
-    # Except if a command was executed before, and its answer was not kept: it must not look as if it was not executed.
+    # RESULT_NOT_KEPT means that an earlier attempt was executed, but its answer was not stored.
     executed = "unknown" if code is RefusalCode.RESULT_NOT_KEPT else "no"
-    assert (answer.code, answer.text, answer.executed) == (REFUSALS[code].code, REFUSALS[code].text, executed)
+    assert answer.code == REFUSALS[code].code
+    assert answer.text == REFUSALS[code].text
+    assert answer.executed == executed
     assert (("raftkv-compact-revision", "4") in answer.trailers) == (code is RefusalCode.COMPACTED)
 
 

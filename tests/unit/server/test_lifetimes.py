@@ -1,4 +1,9 @@
-"""Leases and sessions on three nodes in virtual time: none ends early, and each ends, whoever leads."""
+"""Leases and sessions on three real nodes in virtual time: none ends early, and each ends, whoever leads.
+
+A `Holder` uses leases through one node, without the SDK. It notes in `safe_until` how long each lease must last, and
+`alive` returns the leases that still exist and fails if one has ended early. `Talk` is a raw session stream, whose
+`put(key, session, seq)` is executed once for each `seq`. `revision_of` asserts that a put has succeeded.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +37,13 @@ async def depose(virtual: Cluster, how: str = "crash") -> Member:
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["crash", "stop"])
 async def test_no_lease_is_lost_early_when_the_leader_goes(virtual: Cluster, how: str) -> None:
+    """Across the change of leader, 20 renewed leases must stay, and 20 abandoned ones must end, but not early."""
     _, follower = await start(virtual)
     await check_change_of_leader(Holder(follower, virtual=True), lambda: depose(virtual, how))
 
 
 async def test_leases_end_however_often_the_leader_goes(virtual: Cluster) -> None:
+    """The leader crashes every 6 s. Checkpoints of the remaining time keep a lease of 10 s from starting anew."""
     leader, _ = await start(virtual)
     holder = Holder(leader.config.listen_client, virtual=True)
     lease = await holder.grant(10)
@@ -44,7 +51,8 @@ async def test_leases_end_however_often_the_leader_goes(virtual: Cluster) -> Non
     alive = True
     while alive:
         assert time.monotonic() - born < 30, "three times its time is the most"
-        await asyncio.sleep(6)  # a checkpoint comes at half of its time
+        # The leader writes a checkpoint after half of the TTL.
+        await asyncio.sleep(6)
         [leader] = virtual.leaders()
         checker = Holder((await depose(virtual)).config.listen_client, virtual=True)
         checker.safe_until = holder.safe_until
@@ -53,7 +61,10 @@ async def test_leases_end_however_often_the_leader_goes(virtual: Cluster) -> Non
 
 
 async def test_a_lease_whose_grant_took_longer_than_it_lasts_is_held_all_the_same(virtual: Cluster) -> None:
-    """The time runs from when it was asked for, but nothing was held by it yet: its first renewal decides."""
+    """All nodes freeze for 5 s during the grant of leases of 4 s. `check` would raise if the SDK gave them up.
+
+    The SDK counts a lease's time from its request. But nothing depends on the lease yet, so its first renewal decides.
+    """
     members = await virtual.start(3)
     async with virtual.client(timeout=30) as client:
         await client.connect()
@@ -76,21 +87,25 @@ async def test_an_abandoned_lease_runs_out_and_the_event_says_so(virtual: Cluste
         async with asyncio.timeout(20):
             assert (await anext(watch)).kind == "put"
             event = await anext(watch)
-        assert (event.kind, event.expired) == ("delete", True)
+        assert event.kind == "delete"
+        assert event.expired is True
         assert lease.state is LeaseState.LOST
 
 
 @pytest.mark.slow
 async def test_a_session_that_is_not_used_runs_out_whoever_leads(virtual: Cluster) -> None:
-    """X4: its end is an entry of the log."""
+    """An idle session expires across a change of leader (rule X4), and its retry is not executed a second time."""
     leader, follower = await start(virtual)
     talk = Talk(follower, virtual=True)
-    session, used = await talk.open(ttl_ms=10_000), await talk.open(ttl_ms=10_000)
+    session = await talk.open(ttl_ms=10_000)
+    used = await talk.open(ttl_ms=10_000)
     assert revision_of(await talk.put("x", session, 1))
-    await asyncio.sleep(1)  # the first leader has begun to count
+    # The first leader begins to count the session's time.
+    await asyncio.sleep(1)
     await depose(virtual)
     leader.start()
-    for seq in range(1, 47):  # 10 s, 30 s of grace and a margin
+    # The other session stays in use for 46 s: the TTL of 10 s, a grace period of 30 s, and a margin.
+    for seq in range(1, 47):
         await asyncio.sleep(1)
         assert revision_of(await talk.put("used", used, seq))
     assert (await talk.put("x", session, 1)).error.reason == "SESSION_EXPIRED", "not even what was done before"

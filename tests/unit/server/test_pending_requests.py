@@ -1,4 +1,8 @@
-"""Those who wait for a node: whoever has gone is forgotten, here and in the replica, though nobody leads."""
+"""Requests that wait for a node. Those whose callers have gone are forgotten, even while nobody leads.
+
+The replica is one of three and never hears from the others, so no request completes by itself. A deadline of -1 has
+already passed, and `expire` fails the requests whose deadlines have passed.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +32,14 @@ async def test_whoever_gives_up_or_runs_out_of_time_is_forgotten() -> None:
             await future
         assert raised.value.executed == "no"
     assert callers.idle
+    # The replica drops abandoned requests once in FORGET_TICKS.
     for _ in range(FORGET_TICKS):
         replica.tick()
     assert len(replica._proposals) == len(replica._reads) == 0
 
 
 class Told:
-    """A waiter that is no future."""
+    """A waiter that is not a future. It records each outcome that it is given."""
 
     def __init__(self) -> None:
         self.told: list[object] = []
@@ -59,6 +64,7 @@ async def test_a_waiter_of_another_kind_is_told_once_and_in_the_turn() -> None:
     for waiter, deadline in ((answered, None), (hidden, None), (late, -1.0), (gone, None)):
         callers.submit_with_waiter(waiter, CommandKind.PUT, b"", deadline)
     callers.abandon(gone)
+    # The replica reports one result, no reads, and one command whose outcome it cannot know.
     callers.answer(Answers([(answered, "result")], [], [hidden]))
     callers.expire()
     assert answered.told == ["result"]

@@ -1,4 +1,8 @@
-"""The real SDK against real nodes in virtual time."""
+"""The real SDK against real nodes in virtual time.
+
+The fixture `virtual` fakes the clock, the network, the threads and the disks. `start(n)` starts n nodes, and
+`scheduler.trace` records each logged event as (time, node, event, ...).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,10 @@ async def test_a_client_writes_through_the_crash_and_the_stop_of_a_leader(virtua
 
 
 async def test_a_firewall_that_refuses_connections_deposes_nobody(virtual: Cluster) -> None:
-    """After a reset, a refused connection looks like a process that is gone. The other node still hears the leader."""
+    """One follower's connections are reset and then refused, so it suspects that the leader's process is gone.
+
+    The other follower still hears the leader, so there is no election.
+    """
     members = await virtual.start(3)
     async with virtual.client() as client:
         await client.put("before", "1")
@@ -52,6 +59,7 @@ async def test_a_lease_lives_while_it_is_renewed_and_no_longer(virtual: Cluster)
         await client.put("k", "v", lease=lease.id)
         await asyncio.sleep(300)
         assert await client.get("k")
+        # The client cannot reach the node for 15 s, which exceeds the TTL.
         virtual.network.cut("clients", member.name, 15)
         await asyncio.sleep(20)
         assert lease.lost.is_set()
@@ -59,6 +67,7 @@ async def test_a_lease_lives_while_it_is_renewed_and_no_longer(virtual: Cluster)
 
 
 async def test_a_node_joins_and_a_replaced_disk_is_filled_again(virtual: Cluster) -> None:
+    """An emptied member and a new one both catch up with the 20 puts, although the log is compacted, and both vote."""
     first, _, third = await virtual.start(3, rejoin=True, snapshot_entries=5, snapshot_catchup_entries=0)
     async with virtual.client(first) as client:
         for number in range(20):
@@ -72,7 +81,8 @@ async def test_a_node_joins_and_a_replaced_disk_is_filled_again(virtual: Cluster
         assert len((await client.range("k", prefix=True)).items) == 20
     for member in (third, fourth):
         api = member.node.api
-        assert (api.machine.revision, api.not_serving_reasons) == (21, frozenset())
+        assert api.machine.revision == 21
+        assert api.not_serving_reasons == frozenset()
         assert api.conf.is_voter(api.node_id)
 
 

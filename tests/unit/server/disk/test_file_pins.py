@@ -1,4 +1,9 @@
-"""Which of LevelDB's files a node keeps open, and that it releases them."""
+"""Which of LevelDB's files a node keeps open (pins), and that it releases them.
+
+Deleting a pinned file is quick, because its blocks are freed only when the pin is closed. `FilePins` starts a task once
+START_BYTES have been written, pins the .ldb and .log files with the highest numbers, and stops after IDLE_S without a
+write.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,9 @@ class Database:
     """A directory with files like LevelDB's. It finds open files by their inodes, which works after a deletion too."""
 
     def __init__(self, directory):
-        self.directory, self.names, self.tasks = directory, {}, []
+        self.directory = directory
+        self.names = {}
+        self.tasks = []
         for name in ("LOCK", "CURRENT", "MANIFEST-000002", "000003.ldb", "999999.ldb", "1000000.log"):
             self.create(name)
 
@@ -29,6 +36,7 @@ class Database:
         self.names[status.st_dev, status.st_ino] = name
 
     def pins(self, pins_max):
+        """Return a `FilePins` for this directory and a missing one. Each gets half of the `pins_max` descriptors."""
         directories = (self.directory, self.directory / "replaced")
         return FilePins(
             lambda: directories, pins_max, lambda work, _: self.tasks.append(asyncio.create_task(work)), time.monotonic

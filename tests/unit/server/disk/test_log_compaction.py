@@ -1,4 +1,9 @@
-"""Up to where the log is compacted, and which followers hold that back."""
+"""Up to where the Raft log is compacted, and which followers hold that back.
+
+A compaction is due after 10 new entries or after `log_bytes` bytes, and keeps the last 5 entries. It also keeps the
+entries that a follower needs after its snapshot, but at most KEPT_LOG_FACTOR * `log_bytes`, or the size of the state if
+that is larger.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +23,15 @@ from raftkv.server.snapshots.sender import SnapshotSender
 ENTRY_BYTES = 1 << 20
 
 
-class Node:
-    """A log, a state, and the compaction under test."""
+class FakeLogHost:
+    """The real `LogCompaction` with a fake log, state and Raft.
+
+    Attributes:
+        first: the first index that the log still has.
+        compactable_to: the index after which a follower needs the log, or None if no follower does.
+        applied_while_syncing: how many entries are applied while the next compaction syncs the state.
+        given_back: the value of `first` at each time when the log's disk space was reclaimed.
+    """
 
     def __init__(self, log_bytes: int) -> None:
         config = NodeConfig(
@@ -82,7 +94,7 @@ class Node:
 
 
 async def test_a_tail_of_the_log_stays() -> None:
-    node = Node(1 << 30)
+    node = FakeLogHost(1 << 30)
     await node.apply(14)
     assert node.first == 1
     await node.apply(1)
@@ -92,7 +104,7 @@ async def test_a_tail_of_the_log_stays() -> None:
 
 
 async def test_what_a_follower_needs_behind_its_snapshot_is_kept() -> None:
-    node = Node(1 << 30)
+    node = FakeLogHost(1 << 30)
     node.compactable_to = 7
     await node.apply(100)
     assert node.first == 8
@@ -105,7 +117,7 @@ async def test_what_a_follower_needs_behind_its_snapshot_is_kept() -> None:
 
 
 async def test_a_follower_that_never_catches_up_does_not_fill_the_disk() -> None:
-    node = Node(4 * ENTRY_BYTES)
+    node = FakeLogHost(4 * ENTRY_BYTES)
     node.compactable_to = 0
     await node.apply(4 * KEPT_LOG_FACTOR)
     assert node.first == 1
@@ -115,8 +127,9 @@ async def test_a_follower_that_never_catches_up_does_not_fill_the_disk() -> None
 
 
 async def test_as_much_is_kept_as_another_snapshot_would_take() -> None:
-    node = Node(ENTRY_BYTES)
-    node.compactable_to, node.state_bytes = 0, 3 * KEPT_LOG_FACTOR * ENTRY_BYTES
+    node = FakeLogHost(ENTRY_BYTES)
+    node.compactable_to = 0
+    node.state_bytes = 3 * KEPT_LOG_FACTOR * ENTRY_BYTES
     await node.apply(3 * KEPT_LOG_FACTOR - 2, ENTRY_BYTES)
     assert node.first == 1
     await node.apply(20, ENTRY_BYTES)
@@ -125,19 +138,22 @@ async def test_as_much_is_kept_as_another_snapshot_would_take() -> None:
 
 
 async def test_space_is_given_back_when_there_is_enough_of_it() -> None:
-    node = Node(80 * ENTRY_BYTES)
+    """Space is reclaimed whenever a quarter of `log_bytes` has been removed, which is 20 entries of 1 MiB."""
+    node = FakeLogHost(80 * ENTRY_BYTES)
     await node.apply(15, ENTRY_BYTES)
-    assert node.given_back == [11]  # an earlier process may have left space to give back
+    # The first compaction always reclaims, because an earlier process may have left removed entries on disk.
+    assert node.given_back == [11]
     await node.apply(40, ENTRY_BYTES)
     assert node.given_back == [11, 31, 51]
-    await node.apply(100)  # compacted often, but these entries are small
+    # These entries cause ten compactions, but are too small to be worth reclaiming.
+    await node.apply(100)
     assert node.first == 151
     assert node.given_back == [11, 31, 51]
 
 
 async def test_only_what_is_durable_in_the_state_is_compacted() -> None:
     """Entries that are applied during the sync are not durable in the state yet."""
-    node = Node(ENTRY_BYTES)
+    node = FakeLogHost(ENTRY_BYTES)
     node.applied_while_syncing = 5
     await node.apply(1, ENTRY_BYTES)
     assert node.machine.applied_index == 6
@@ -152,6 +168,7 @@ def progress() -> dict[NodeId, Any]:
 
 @pytest.fixture
 def sender(tmp_path: Path, progress: dict[NodeId, Any]) -> SnapshotSender:
+    """A real `SnapshotSender`. Its `compactable_to(planned index)` returns the index that followers allow."""
     storage = SimpleNamespace(directory=tmp_path)
     raft = SimpleNamespace(status=lambda: SimpleNamespace(progress=progress))
     return SnapshotSender(*cast("Any", (storage, raft, None, None, None, None)))
@@ -162,10 +179,12 @@ def test_a_follower_holds_the_log_back_until_it_has_caught_up(
 ) -> None:
     known = progress[2] = SimpleNamespace(match=0, active=True, is_left_out=False)
     assert sender.compactable_to(90) is None
+    # Follower 2 is receiving a snapshot at index 40.
     sender._peers_in_transfer.add(2)
     sender._catch_up_indexes[2] = 40
     assert sender.compactable_to(90) == 40
     assert sender.compactable_to(30) == 40
+    # The transfer has ended, and the follower catches up from the log until it passes the planned index 90.
     sender._peers_in_transfer.clear()
     assert sender.compactable_to(90) == 40
     known.match = 80
@@ -175,6 +194,7 @@ def test_a_follower_holds_the_log_back_until_it_has_caught_up(
 
 
 def test_a_follower_that_is_gone_or_full_is_not_waited_for(sender: SnapshotSender, progress: dict[NodeId, Any]) -> None:
+    """Follower 2 does not respond, 3 is no longer a member, and 4 is left out because its disk is full."""
     progress[2] = SimpleNamespace(match=0, active=False, is_left_out=False)
     progress[4] = SimpleNamespace(match=0, active=True, is_left_out=True)
     sender._catch_up_indexes = {2: 40, 3: 50, 4: 60}

@@ -1,4 +1,9 @@
-"""The log thread: order, group commit, and what a failed write means."""
+"""`RaftLogWriter`: the order of writes, group commit, and what a failed write means.
+
+The writer and its thread are real, and the log is a fake. `persist` queues a numbered write for the thread, which
+reports the number when the write is durable. If `can_write_now` allows it, `write` instead writes on the event loop.
+That requires an idle thread, a small write, and a moving average of the recent writes below 0.5 ms.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from raftkv.server.observe.measures import Histogram
 
 
 class RecordingLog:
-    """A log that records each write. The first one waits until the test releases it."""
+    """A fake log that records each write as (hard state, entries, sync). Writes wait until `gate` is set."""
 
     def __init__(self) -> None:
         self.writes: list[tuple[HardState | None, list[Entry], bool]] = []
@@ -48,6 +53,8 @@ def persist(number: int, *entries: Entry, hard_state: HardState | None = None) -
 
 
 class Harness:
+    """A running writer (`disk`) on a `RecordingLog`. `done` receives the numbers that it reports as durable."""
+
     def __init__(self) -> None:
         self.log = RecordingLog()
         self.done: asyncio.Queue[int] = asyncio.Queue()
@@ -66,7 +73,8 @@ class Harness:
 async def test_writes_that_gather_during_one_fsync_become_one_batch() -> None:
     h = Harness()
     h.disk.persist(persist(1, entry(1)))
-    await asyncio.sleep(0)  # if the thread has taken the first write already, the rest is one batch; otherwise all are
+    # If the thread has taken the first write already, the other four are one batch. Otherwise all five are.
+    await asyncio.sleep(0)
     for number in range(2, 6):
         h.disk.persist(persist(number, entry(number), hard_state=HardState(number, 0, 0)))
     h.log.gate.set()
@@ -120,9 +128,11 @@ async def test_other_work_runs_in_its_place_and_answers() -> None:
 
 
 async def test_the_writer_is_idle_before_it_reports_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The health check reads `busy_since`, and must not take a finished job for a write that hangs."""
     h = Harness()
     loop = asyncio.get_running_loop()
-    notify, busy_at_report = loop.call_soon_threadsafe, []
+    notify = loop.call_soon_threadsafe
+    busy_at_report = []
 
     def record(*args, **kwargs):
         busy_at_report.append(h.disk.busy_since)
@@ -158,7 +168,7 @@ async def test_after_a_failed_write_nothing_is_reported_and_nothing_more_is_writ
 
 
 class Timed:
-    """A clock that only writes move."""
+    """A fake clock for the writer, which advances only during a write, by `write_s`."""
 
     def __init__(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
@@ -175,6 +185,7 @@ class Timed:
 
 
 async def made_quick(h: Harness, monkeypatch: pytest.MonkeyPatch) -> Timed:
+    """Make writes that take no time, until the writer trusts the disk enough to write on the loop."""
     clock = Timed(h, monkeypatch)
     number = 0
     while not h.disk.can_write_now(persist(0, entry(1))):
@@ -195,6 +206,7 @@ async def test_a_small_write_to_a_quick_disk_is_made_on_the_loop(monkeypatch: py
     assert h.log.writes[before][2], "synced"
     assert h.done.empty()
     assert h.disk.busy_since is None
+    # A large write and the installation of a snapshot always go to the thread.
     assert not h.disk.can_write_now(persist(10, Entry(2, 1, EntryKind.NORMAL, bytes(log_writer.SMALL_BYTES + 1))))
     assert not h.disk.can_write_now(Persist(10, None, (), SnapshotMeta(10, 3, ConfState((1,)))))
     h.disk.close()
@@ -203,6 +215,7 @@ async def test_a_small_write_to_a_quick_disk_is_made_on_the_loop(monkeypatch: py
 async def test_one_slow_write_sends_the_next_ones_to_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     h = Harness()
     clock = await made_quick(h, monkeypatch)
+    # This write is slow, but too short to count as a stall.
     clock.write_s = log_writer.STALL_S / 2
     h.disk.write(persist(9, entry(1)))
     clock.write_s = 0.0
@@ -211,12 +224,16 @@ async def test_one_slow_write_sends_the_next_ones_to_the_thread(monkeypatch: pyt
         by_thread += 1
         h.disk.persist(persist(10 + by_thread))
         await asyncio.wait_for(h.done.get(), 10)
+    # Each fast write lowers the average by only AVERAGE_WEIGHT, so it takes many to regain the writer's trust.
     assert by_thread > 1 / log_writer.AVERAGE_WEIGHT
     h.disk.close()
 
 
 async def test_a_disk_that_hung_is_the_threads_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write that hangs on the loop silences the node, and a silent leader is replaced."""
+    """After a stall, all writes go to the thread for AFTER_STALL_S, however fast they are.
+
+    A write that hangs on the loop silences the node, and a silent leader is replaced.
+    """
     h = Harness()
     clock = await made_quick(h, monkeypatch)
     clock.write_s = 2 * log_writer.STALL_S
@@ -232,11 +249,13 @@ async def test_a_disk_that_hung_is_the_threads_for_a_while(monkeypatch: pytest.M
 
 
 async def test_what_is_late_depends_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write is late after three times the average duration, which is first 1 ms and then 1 s."""
     h = Harness()
     clock = await made_quick(h, monkeypatch)
     assert h.disk.late_since is None
     lateness = []
-    for clock.write_s in (0.001, 1.0):
+    for write_s in (0.001, 1.0):
+        clock.write_s = write_s
         for number in range(1, 50):
             h.disk.persist(persist(number))
             await asyncio.wait_for(h.done.get(), 10)
@@ -250,6 +269,7 @@ async def test_what_is_late_depends_on_the_disk(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_nothing_overtakes_what_the_thread_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop must not write while the thread has an unfinished write or another job, such as a compaction."""
     h = Harness()
     await made_quick(h, monkeypatch)
     h.log.gate.clear()

@@ -1,4 +1,14 @@
-"""A node opens its directory. It notices an older copy that was put back in place, and takes nothing else for that."""
+"""A node opens its directory. It notices an older copy that was put back in place, and takes nothing else for that.
+
+A *store* is the identity of a data directory. A copy gets a new store, with the old ID among its `origins`. The
+*marker* is an empty file whose name has the number of a recent batch of the log, so a marker that is ahead of the log
+reveals an older copy. The marker is renamed once in INTERVAL_S, plus BURST extra times, and at a clean stop.
+
+A damaged node calls `mark` with some facts, and `set_aside` then moves its data into evidence-TERM-INDEX. The file
+"rejoining", later "rejoining-STORE", says that the next store may ask the cluster to readmit it.
+
+`fill(log, n)` appends n batches, and `image` copies a directory as a kill would leave it.
+"""
 
 from __future__ import annotations
 
@@ -43,19 +53,22 @@ def test_an_older_copy_that_is_put_back_in_place_is_a_copy(
     data = tmp_path / "data"
     monkeypatch.setattr(log_marker, "INTERVAL_S", 3600)
     if end == "stopped":
-        monkeypatch.setattr(log_marker, "BURST", 0)  # so only the stop moves the marker
+        # Only the stop moves the marker.
+        monkeypatch.setattr(log_marker, "BURST", 0)
     with opened(data) as first:
         fill(first.log, 3)
         copy = image(data, tmp_path / "copy")
         fill(first.log, 1)
         if end == "killed":
+            # A killed node does not move the marker when it ends.
             first.log._marker = None
     subprocess.run(["cp", "-a", f"{copy}/.", data], check=True)
     with opened(data) as second:
         assert second.is_copy
         assert second.store.origins == (first.store.id,)
     with opened(data) as third:
-        assert (third.is_copy, third.store) == (False, second.store)
+        assert third.is_copy is False
+        assert third.store == second.store
     assert len(marked_batches(data)) == 1
 
 
@@ -65,12 +78,16 @@ def test_a_marker_that_lags_or_is_gone_means_nothing(tmp_path: Path, monkeypatch
         fill(first.log, log_marker.BURST + 1)
         (marker,) = marked_batches(tmp_path)
         fill(first.log, 5)
-        marker.unlink()  # it has not moved meanwhile
+        # This would fail if the marker had moved meanwhile.
+        marker.unlink()
     (newest,) = marked_batches(tmp_path)
-    newest.rename(marker)  # as after a power cut
+    # A power cut can undo the last rename.
+    newest.rename(marker)
+    # A change of permissions must not look like a copy either.
     subprocess.run(["chmod", "-R", "g+r", tmp_path], check=True)
     with opened(tmp_path) as second:
-        assert (second.is_copy, second.store) == (False, first.store)
+        assert second.is_copy is False
+        assert second.store == first.store
 
 
 def test_a_new_log_has_no_marker_of_the_old_one(tmp_path: Path) -> None:
@@ -78,7 +95,8 @@ def test_a_new_log_has_no_marker_of_the_old_one(tmp_path: Path) -> None:
         fill(first.log, 9)
     shutil.rmtree(tmp_path / "log")
     (tmp_path / "log.watermark").unlink()
-    LogStore.open(tmp_path / "log", first.identity, create=True).close()  # and the node is killed here
+    # A node creates a new log, and is killed right afterwards.
+    LogStore.open(tmp_path / "log", first.identity, create=True).close()
     assert not marked_batches(tmp_path)
 
 
@@ -93,8 +111,10 @@ def test_a_node_that_is_killed_right_after_setting_its_data_aside_still_joins(tm
     with opened(tmp_path):
         mark(tmp_path, {"term": 1, "index": 1, "cluster": "a", "node": "b", "members": {"b": ("n1", "here:1")}})
     evidence, _ = set_aside(tmp_path)
+    # The facts have the cluster's ID in hexadecimal.
     assert interrupted_join(tmp_path).cluster_id == 10
-    for path in set(tmp_path.iterdir()) - {evidence}:  # as an operator does to reuse the machine
+    # An operator who reuses the machine deletes everything but the evidence.
+    for path in set(tmp_path.iterdir()) - {evidence}:
         path.unlink()
     assert interrupted_join(tmp_path) is None
 
@@ -136,12 +156,15 @@ def test_no_other_store_awaits_readmission(emptied: Path, tmp_path: Path) -> Non
     with opened(emptied) as storage:
         fill(storage.log, 3)
         copy = image(emptied, tmp_path / "copy")
-        storage.renew_store()  # as after a rollback
+        # The node takes a new store, as it does after a rollback.
+        storage.renew_store()
         assert not storage.awaits_readmission
     assert not awaits_readmission(emptied)
-    (copy / "store").unlink()  # so that it counts as a copy without birth times, too
+    # Without this file, the directory counts as a copy even on a file system that has no birth times.
+    (copy / "store").unlink()
     assert not awaits_readmission(copy)
-    (copy / "rejoining").touch()  # as if it had been copied into the emptied directory
+    # The directory now looks as if it had been copied into the emptied one.
+    (copy / "rejoining").touch()
     assert not awaits_readmission(copy)
 
 
@@ -150,30 +173,37 @@ def test_no_other_store_awaits_readmission(emptied: Path, tmp_path: Path) -> Non
 def test_the_tables_of_a_large_state_stay_open_if_descriptors_abound(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int, all_stay_open: bool
 ) -> None:
+    """`limit` is the limit of open files. LevelDB may keep 100 tables open only under the higher limit."""
     monkeypatch.setattr(open_files, "_soft_limit", lambda: limit)
     keys = [b"r%03d" % number for number in range(100)]
     with opened(tmp_path) as storage:
         for key in keys:
             storage.state.write([(key, b"value")], ())
-            storage.state.compact_prefixes([b"z"])  # puts the key into a table of its own
+            # The compaction puts the key into a table of its own.
+            storage.state.compact_prefixes([b"z"])
         assert all(storage.state.get(key) for key in keys)
-        tables, process = {str(path) for path in storage.state.path.glob("*.ldb")}, psutil.Process()
+        tables = {str(path) for path in storage.state.path.glob("*.ldb")}
+        process = psutil.Process()
         held = {each.path for each in (*process.open_files(), *process.memory_maps())}
         assert len(tables) >= len(keys)
         assert (tables <= held) == all_stay_open
 
 
 def test_a_clean_stop_undoes_a_large_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stop in the middle of a large deletion leaves the state as it was, which an older version can open."""
     puts = [(n, CommandKind.PUT, PutRequest(key=b"k%d" % n).SerializeToString()) for n in range(3 * SPILL_CHANGES)]
     delete = (0, CommandKind.DELETE_RANGE, DeleteRangeRequest(key=b"k", range_end=b"l").SerializeToString())
     with opened(tmp_path) as storage:
         storage.machine.apply(1, 1, [Group(1, 1, tuple(puts))])
         before = list(storage.state.iterate(b"", None))
         steps = storage.machine.apply_steps([(2, 1, [Group(1, 1, (delete,))])], None, lambda: True)
+        # Run the deletion until it has spilled its first changes into the stored state, and then abandon it.
         while storage.machine.visible is storage.state:
             next(steps)
         steps.close()
-    monkeypatch.setattr(unfinished, "undo", lambda store: None)  # like a version that cannot
-    monkeypatch.setattr(NodeStorage, "_check_state", lambda self: None)  # the entries are not in the log
+    # The second start acts like a version that cannot undo an unfinished command.
+    monkeypatch.setattr(unfinished, "undo", lambda store: None)
+    # The applied entries are not in the log, which this check would notice.
+    monkeypatch.setattr(NodeStorage, "_check_state", lambda self: None)
     with opened(tmp_path) as storage:
         assert list(storage.state.iterate(b"", None)) == before

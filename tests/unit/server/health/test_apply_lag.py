@@ -13,14 +13,20 @@ from raftkv.server.settings.config import NodeConfig
 
 @pytest.mark.parametrize(("commit", "is_restoring"), [(2, False), (3, True)])
 async def test_a_node_is_restoring_while_its_state_is_too_far_behind(commit: int, is_restoring: bool) -> None:
-    node, replica, status = Mock(config=NodeConfig(name="n2", data_dir=Path("n2"), apply_lag_max=2)), Mock(), Mock()
-    node.machine.applied_index, replica.raft.commit = 0, commit
-    replica.awaited_index = replica.raft.log.stable = 0
-    driver, probe = Mock(is_installing=False), Mock(is_excused=False)
+    """The node has applied nothing, and may lag `apply_lag_max` (2) entries behind its commit index."""
+    node = Mock(config=NodeConfig(name="n2", data_dir=Path("n2"), apply_lag_max=2))
+    node.machine.applied_index = 0
+    replica = Mock(awaited_index=0)
+    replica.raft.commit = commit
+    replica.raft.log.stable = 0
+    status = Mock()
+    driver = Mock(is_installing=False)
+    probe = Mock(is_excused=False)
     others = {
         name: Mock() for name in ("log_writer", "requests", "admission_host", "leader_probe", "activity", "slow_log")
     }
     NodeHealth(
         node=node, replica=replica, driver=lambda: driver, serving_status=status, read_probe=probe, **others
     ).update()
-    assert ("restoring" in status.update.call_args.args[0].reasons) == is_restoring
+    verdict = status.update.call_args.args[0]
+    assert ("restoring" in verdict.reasons) == is_restoring

@@ -1,4 +1,9 @@
-"""Proof that the leader's process is gone: its port refuses connections, at last."""
+"""A follower finds out that the leader's process is gone, because the leader's port refuses connections.
+
+`is_process_gone(address, has_open_stream)` returns False if it has no proof within PROBE_MAX_S (0.1 s). Tests that
+expect a proof raise that limit, because a busy machine may stand still for longer. `own_port` returns a port on which
+nothing listens, and SECOND_IP is another loopback address.
+"""
 
 from __future__ import annotations
 
@@ -30,24 +35,27 @@ async def test_a_process_that_listens_is_not_gone() -> None:
 
 
 async def test_a_process_that_no_longer_listens_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)  # the machine may stand still
+    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
     assert await is_gone(own_port())
 
 
 async def test_a_socket_that_is_closed_last_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that is being killed closes one socket after the other: it accepts, then resets, then refuses."""
-    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)  # the machine may stand still
+    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
     server = socket.create_server(("127.0.0.1", own_port()))
     probing = asyncio.create_task(is_gone(server.getsockname()[1]))
+    # Wait until the probe has connected.
     await eventually(lambda: select.select([server], [], [], 0)[0])
-    server.close()  # and with it the connection that was never accepted
+    # Closing the socket resets the connection, which was never accepted.
+    server.close()
     assert await probing
 
 
 @pytest.mark.slow
 async def test_one_connection_shows_that_a_process_lives(monkeypatch: pytest.MonkeyPatch) -> None:
     """A firewall that limits connections might refuse further ones, which would look as if the process were gone."""
-    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 2.0)  # enough to connect on a busy machine
+    # This limit is enough to connect on a busy machine.
+    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 2.0)
     callers: list[asyncio.StreamWriter] = []
     server = await asyncio.start_server(lambda _, writer: callers.append(writer), "127.0.0.1", 0)
     async with server:
@@ -60,8 +68,10 @@ async def test_one_connection_shows_that_a_process_lives(monkeypatch: pytest.Mon
 async def test_a_process_with_an_open_stream_is_not_gone_though_its_port_refuses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    address, streams = f"127.0.0.1:{own_port()}", {2}
+    address = f"127.0.0.1:{own_port()}"
+    streams = {2}
     assert not await is_process_gone(address, lambda: 2 in streams)
+    # If the leader's stream closes during a probe, the refusal counts.
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
     probing = asyncio.create_task(is_process_gone(address, lambda: 2 in streams))
     await asyncio.sleep(0)
@@ -103,12 +113,13 @@ async def test_an_address_without_a_route_proves_nothing(monkeypatch: pytest.Mon
     monkeypatch.setattr(leader_probe, "resolve_host", found)
     monkeypatch.setattr(leader_probe.asyncio, "open_connection", connect)
     assert not await is_gone(1)
+    # The IPv6 address is skipped, so the refusal at the only usable address is a proof.
     addresses.append("127.0.0.1")
     assert await is_gone(1)
 
 
-class Node:
-    """A follower of node 2, whose process is gone."""
+class FakeFollower:
+    """The real `LeaderProbe` of a fake node 1, which follows node 2. Nothing listens at the address of node 2."""
 
     def __init__(self) -> None:
         self.raft = SimpleNamespace(node_id=1, leader=2, term=3)
@@ -131,7 +142,7 @@ class Node:
         return self.tasks[-1]
 
     async def suspect(self, peer: int) -> list[int]:
-        """The nodes that were found to be gone after this suspicion."""
+        """Report trouble with `peer`, wait for any probe, and return the nodes that were found to be gone."""
         self.gone.clear()
         self.probe.probe_if_leader(peer)
         await asyncio.gather(*self.tasks)
@@ -140,27 +151,28 @@ class Node:
 
 async def test_a_suspected_leader_is_reported_once_it_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
-    assert await Node().suspect(2) == [2]
+    assert await FakeFollower().suspect(2) == [2]
 
 
-def another_peer(node: Node) -> None:
+def another_peer(node: FakeFollower) -> None:
     node.raft.leader = 3
 
 
-def unknown_address(node: Node) -> None:
+def unknown_address(node: FakeFollower) -> None:
     node.address = None
 
 
-def whole_stream(node: Node) -> None:
+def whole_stream(node: FakeFollower) -> None:
+    """A follower whose own stream to the leader is connected has no reason to probe."""
     node.is_connected = True
 
 
-def stopping(node: Node) -> None:
+def stopping(node: FakeFollower) -> None:
     node.is_stopping = True
 
 
 @pytest.mark.parametrize("change", [another_peer, unknown_address, whole_stream, stopping])
-async def test_only_the_leader_is_probed_and_only_if_there_is_reason(change: Callable[[Node], None]) -> None:
-    node = Node()
+async def test_only_the_leader_is_probed_and_only_if_there_is_reason(change: Callable[[FakeFollower], None]) -> None:
+    node = FakeFollower()
     change(node)
     assert await node.suspect(2) == []

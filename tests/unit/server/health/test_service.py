@@ -1,4 +1,9 @@
-"""Each service has its true health, and the watchers of health do not delay a stop."""
+"""The gRPC health service reports each service's own health, and its watchers do not delay a stop.
+
+`served` is one real, healthy node with a grpcio channel, and `failure` returns the error of a call. The tests hand the
+health service the node's reasons for not serving directly. Any reason makes KV and Cluster NOT_SERVING. Maintenance and
+the name "", which stands for the whole process, serve until the node stops.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +40,7 @@ def stub_of(served: Served) -> Any:  # Any: the published stubs know no methods 
 
 
 async def statuses(served: Served) -> dict[str, bool]:
+    """Return for each of NAMES whether the service is SERVING."""
     stub = stub_of(served)
     answers = [await stub.Check(HealthCheckRequest(service=name)) for name in NAMES]
     return {name: answer.status == SERVING for name, answer in zip(NAMES, answers, strict=True)}
@@ -83,9 +89,8 @@ async def test_watchers_see_changes_also_after_another_has_left(served: Served) 
     await eventually(lambda: served.parts.health_service._watchers.total == 1)
     served.parts.health_service.update(frozenset(("no leader",)))
     assert (await anext(seen)).status == NOT_SERVING
-    served.parts.health_service.update(
-        frozenset(("no leader", "disk stalled"))
-    )  # the status stays the same, so watchers get nothing
+    # A second reason leaves the status as it is, so watchers get no message.
+    served.parts.health_service.update(frozenset(("no leader", "disk stalled")))
     served.parts.health_service.update(frozenset())
     assert (await anext(seen)).status == SERVING
 
@@ -101,7 +106,8 @@ async def test_a_stop_tells_watchers_and_waits_for_none(served: Served) -> None:
         await anext(seen)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     assert caught.value.details() == "etcdserver: server stopped"
-    async with asyncio.timeout(15):  # half of the time that the server would wait
+    # The server would wait 30 s for a stream that was still open.
+    async with asyncio.timeout(15):
         await served.parts.client_server.stop(30)
 
 
@@ -116,12 +122,17 @@ async def test_list_has_the_status_of_every_service(served: Served) -> None:
     assert set(statuses.values()) == {SERVING}
     served.parts.health_service.update(frozenset(("no leader",)))
     statuses = await call(b"")
-    assert (statuses[""], statuses["etcdserverpb.KV"]) == (SERVING, NOT_SERVING)
+    assert statuses[""] == SERVING
+    assert statuses["etcdserverpb.KV"] == NOT_SERVING
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("request_bytes", [b"", b"\xff"], ids=["empty", "malformed"])
 async def test_no_reflected_method_has_an_internal_error(served: Served, request_bytes: bytes) -> None:
+    """Every method that reflection lists survives an empty and a malformed request.
+
+    The only allowed INTERNAL error is gRPC's usual one for a request that cannot be parsed.
+    """
     served.node.open_backup = mock.Mock(side_effect=NoBackup("a storage in memory has no files"))
     ask = served.channel.stream_stream(f"/{reflection.SERVICE_NAME}/ServerReflectionInfo")
     (answer,) = [each async for each in ask(iter([ServerReflectionRequest(list_services="").SerializeToString()]))]
@@ -131,7 +142,8 @@ async def test_no_reflected_method_has_an_internal_error(served: Served, request
         paths += [f"/{service.name}/{method.name}" for method in methods]
     assert len(paths) > 50
     for path in paths:
-        call = served.channel.unary_stream(path)(request_bytes, timeout=0.5)  # some methods wait for ever
+        # The timeout ends the methods that would wait for ever.
+        call = served.channel.unary_stream(path)(request_bytes, timeout=0.5)
         try:
             await call.read()
         except grpc.aio.AioRpcError as error:

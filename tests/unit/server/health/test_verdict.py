@@ -1,4 +1,16 @@
-"""What the callers of a sick node see, on whole nodes in virtual time."""
+"""What the callers of a sick node see, on real nodes in virtual time.
+
+`serve_three` returns the leader n1 and its followers n2 and n3. Each has gRPC stubs (`kv`, `maintenance`), its
+`NodeApi` (`node`), its inner `parts`, and the commands that the test has added to its log (`proposed`). `failure`
+returns the error of a call that must fail.
+
+A node with any of `not_serving_reasons` is *unready*. A node whose data must not be used is also *out of service*, and
+rejects calls. A follower whose own linearizable reads make no progress for 2 s is *stuck*.
+
+etcd's Go client ignores health checks, so a sick node has to send it on to another node. The node rejects its calls
+with the text NOT_SENT, the only kind after which that client repeats a write, ends its streams, and later sends a
+GOAWAY. Other clients choose a node themselves, so a stuck node lets them wait.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +31,20 @@ from raftkv.server.services.go_clients import GOAWAY_DELAY_S, GOAWAYS_PER_S, NOT
 from tests.support.waiting import eventually
 from tests.unit.server.served import failure, serve_three, stub, trailers
 
+# This metadata marks a call as one of etcd's Go client.
 GO = (("client-api-version", "3.5"),)
 PUT = kv_pb2.PutRequest(key=b"k")
 LAG_S = 1.5
 
 
 def lose_entries(served):
+    """Make the node ignore Append messages, but not heartbeats. `del served.parts.raft.step` undoes that."""
     step = served.parts.raft.step
     served.parts.raft.step = lambda sender, message, *rest: isinstance(message, Append) or step(sender, message, *rest)
 
 
 def slow_disk(served, seconds):
+    """Delay each write to the node's log by `seconds` more."""
     writer = served.parts.log_writer
     enqueue = writer._enqueue
     writer.can_write_now = lambda _: False
@@ -37,12 +52,15 @@ def slow_disk(served, seconds):
 
 
 async def diverge(served):
+    """Mark the node's state as different from the cluster's, and wait until the node has noticed."""
     served.node.machine.is_diverged = served.node.machine.is_suspect = True
-    served.parts._corruption_check.receive = lambda *_: None  # or the leader would clear it
+    # The leader's next comparison of hashes would otherwise clear the mark.
+    served.parts._corruption_check.receive = lambda *_: None
     await eventually(lambda: served.node.not_serving_reasons)
 
 
 async def open_watch(served, metadata=()):
+    """Watch the key "k", and return the stream after its confirmation has been read."""
     stream = served.channel.stream_stream("/raftkv.v1.Watch/Watch", bytes, bytes)(metadata=metadata)
     await stream.write(watch_pb2.WatchRequest(create_request={"key": b"k"}).SerializeToString())
     await stream.read()
@@ -67,6 +85,7 @@ async def test_a_node_that_differs_serves_no_data_and_can_be_examined(virtual):
     assert not sick.proposed
     await sick.maintenance.HashKV(maintenance_pb2.HashKVRequest())
     await sick.maintenance.Alarm(maintenance_pb2.AlarmRequest())
+    # The node is not ready, but it is alive, so an orchestrator does not restart it.
     paths = ("/readyz", "/health", "/livez", "/health?serializable=true")
     assert [await http_status(sick, path) for path in paths] == [503, 503, 200, 200]
 
@@ -79,6 +98,7 @@ async def test_an_unreadable_record_is_no_reason_for_a_restart(virtual):
 
 
 async def test_a_write_that_was_proposed_is_not_offered_for_repetition(virtual):
+    """The node goes out of service after it has forwarded a put, so the error must not be NOT_SENT."""
     leader, sick, _ = await serve_three(virtual)
     lose_entries(sick)
     put = asyncio.ensure_future(failure(sick.kv.Put(PUT, metadata=GO)))
@@ -90,6 +110,7 @@ async def test_a_write_that_was_proposed_is_not_offered_for_repetition(virtual):
 
 @pytest.mark.parametrize("fault", ["differs", "full"])
 async def test_only_root_logs_in_at_a_member_that_is_out_of_service(virtual, monkeypatch, fault):
+    """Root can log in to repair a node whose state differs or whose disk is full. The token works at other nodes."""
     leader, sick, _ = await serve_three(virtual)
     auth = stub(auth_pb2, leader.channel)
     for name in ("root", "app"):
@@ -101,6 +122,7 @@ async def test_only_root_logs_in_at_a_member_that_is_out_of_service(virtual, mon
         await diverge(sick)
     else:
         lose_entries(sick)
+        # The leader sends no entries to a follower that it leaves out because of a full disk.
         monkeypatch.setattr(Room, "is_left_out", property(lambda room: room is sick.parts.raft.room))
         await eventually(lambda: sick.node.out_of_service)
 
@@ -108,11 +130,13 @@ async def test_only_root_logs_in_at_a_member_that_is_out_of_service(virtual, mon
         request = auth_pb2.AuthenticateRequest(name=name, password=password)
         return (("token", (await stub(auth_pb2, sick.channel).Authenticate(request, metadata=GO)).token),)
 
+    # Another user, and root with a wrong password, are sent on to another node.
     for name, password in (("app", "old"), ("root", "new")):
         assert (await failure(log_in(name, password))).details() == NOT_SENT
     change = auth_pb2.AuthUserChangePasswordRequest(name="root", password="new")
     await auth.UserChangePassword(change, metadata=await log_in("root", "old"))
     if fault == "full":
+        # The full node has missed the change and accepts the old password, but the leader rejects that token.
         error = await failure(leader.kv.Put(PUT, metadata=await log_in("root", "old")))
         assert error.details() == "etcdserver: invalid auth token"
 
@@ -135,13 +159,16 @@ async def test_a_stuck_follower_sends_only_go_clients_on(virtual):
     lose_entries(sick)
     await leader.kv.Put(PUT)
     await eventually(lambda: sick.node.verdict.stuck)
+    # A Go client can open no new watch, and its write is rejected without being proposed.
     await failure(open_watch(sick, GO))
     assert (await failure(sick.kv.Put(PUT, metadata=GO, timeout=0.2))).details() == NOT_SENT
     assert len(leader.proposed) == 1
+    # Calls that need no leader are still served.
     stale = kv_pb2.RangeRequest(key=b"k", serializable=True)
     await sick.kv.Range(stale, metadata=GO)
     await sick.kv.Txn(kv_pb2.TxnRequest(success=[{"request_range": stale}]), metadata=GO)
     await sick.maintenance.Status(maintenance_pb2.StatusRequest(), metadata=GO)
+    # After the node has recovered, both of the watches that were already open get their events.
     del sick.parts.raft.step
     await sick.kv.Put(PUT)
     assert await other_watch.read()
@@ -157,6 +184,10 @@ def observe(served, metadata):
 
 @pytest.mark.parametrize(("stalls_s", "is_sent_on"), [([25], False), ([25, 25], False), ([40], True)])
 async def test_the_streams_of_go_clients_wait_out_only_a_short_stall(virtual, stalls_s, is_sent_on):
+    """A follower that receives no entries for 30 s at a time ends the Watch and Observe streams of Go clients.
+
+    Separate stalls do not add up. Lease renewals and the streams of other clients continue in any case.
+    """
     leader, sick, _ = await serve_three(virtual)
     await stub(lease_pb2, leader.channel).LeaseGrant(lease_pb2.LeaseGrantRequest(ID=1, TTL=600))
     renewals = sick.channel.stream_stream("/raftkv.v1.Lease/LeaseKeepAlive", bytes, bytes)(metadata=GO)
@@ -192,6 +223,7 @@ async def test_a_follower_that_is_not_heard_ends_the_streams_of_go_clients(virtu
 
 @pytest.mark.parametrize("stall_s", [10, 40])
 async def test_a_node_that_is_not_heard_while_its_disk_hangs_keeps_watches_through_a_short_stall(virtual, stall_s):
+    """The leader ignores a follower whose disk hangs. Renewals end at once, but a watch ends only after 30 s."""
     leader, sick, _ = await serve_three(virtual)
     go_watch = await open_watch(sick, GO)
     renewals = sick.channel.stream_stream("/raftkv.v1.Lease/LeaseKeepAlive", bytes, bytes)(metadata=GO)
@@ -202,13 +234,15 @@ async def test_a_node_that_is_not_heard_while_its_disk_hangs_keeps_watches_throu
     with patch.object(ServingStatus, "is_disk_stalled", return_value=True):
         assert "leader unreachable" in (await failure(asyncio.wait_for(renewals.read(), 5))).details()
         await asyncio.sleep(stall_s)
-    await asyncio.sleep(1)  # the disk recovers before the node's reads do
+    # The disk recovers before the node's reads do.
+    await asyncio.sleep(1)
     del leader.parts.raft.step
     await leader.kv.Put(PUT)
     assert await (go_watch.read() if stall_s < 30 else failure(go_watch.read()))
 
 
 async def refused_connection(served, metadata):
+    """Open a connection, have two puts rejected on it, and return it."""
     connection = await dial(served.address, 1)
     for _ in range(2):
         call = connection.open("/raftkv.v1.KV/Put", metadata)
@@ -219,6 +253,7 @@ async def refused_connection(served, metadata):
 
 
 async def test_refused_go_clients_are_sent_away_at_a_bounded_rate_while_the_node_is_sick(virtual):
+    """GOAWAYs begin after GOAWAY_DELAY_S and follow at GOAWAYS_PER_S, so half a second reaches half of the crowd."""
     _, sick, _ = await serve_three(virtual)
     await diverge(sick)
     other = await refused_connection(sick, ())
@@ -230,6 +265,7 @@ async def test_refused_go_clients_are_sent_away_at_a_bounded_rate_while_the_node
     assert gone() == 0
     await asyncio.sleep(GOAWAY_DELAY_S + 0.5)
     assert gone() == pytest.approx(GOAWAYS_PER_S / 2, abs=5)
+    # A node that has recovered sends none of the remaining GOAWAYs.
     sick.node.machine.is_diverged = sick.node.machine.is_suspect = False
     await asyncio.sleep(5)
     assert gone() < len(crowd)
@@ -239,6 +275,7 @@ async def test_refused_go_clients_are_sent_away_at_a_bounded_rate_while_the_node
 
 
 async def test_a_defragmentation_outlasts_the_goaway(virtual):
+    """A call that was opened before the GOAWAY may still finish."""
     _, sick, _ = await serve_three(virtual)
     await diverge(sick)
     connection = await refused_connection(sick, GO)
@@ -253,6 +290,7 @@ async def test_a_deposed_leader_that_only_receives_is_soon_unready(virtual):
     mute, *_ = await serve_three(virtual)
     virtual.network.dropped |= {("n1", "n2"), ("n1", "n3")}
     await eventually(lambda: mute.node.leader not in (0, mute.node.node_id))
+    # A former leader waits only one election timeout (0.4 s) for a read, instead of the usual 2 s.
     await asyncio.sleep(0.7)
     assert mute.node.not_serving_reasons == {"leader unreachable"}
 
@@ -269,6 +307,10 @@ async def test_a_leader_that_hands_over_stays_ready(virtual):
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["disk", "link"])
 async def test_a_watch_leaves_a_follower_that_lags(virtual, fault):
+    """The follower that serves an SDK's watch begins to lag by LAG_S, and the watch moves without losing an event.
+
+    Each value is the time of its put, so the watcher can compute the delay of each event.
+    """
     leader, *followers = await serve_three(virtual)
     delays = []
 
@@ -277,6 +319,7 @@ async def test_a_watch_leaves_a_follower_that_lags(virtual, fault):
             delays.append(virtual.scheduler.now - float(event.value))  # noqa: PERF401 - it is cancelled
 
     async with virtual.client() as client:
+        # Let the client connect to the cluster before it opens the watch.
         await client.put("other", "")
         await asyncio.sleep(1)
         await client.get("other")
@@ -284,14 +327,17 @@ async def test_a_watch_leaves_a_follower_that_lags(virtual, fault):
             task = asyncio.ensure_future(follow(watch))
             await asyncio.sleep(1)
             [sick] = [each for each in (leader, *followers) if len(each.services.watches)]
+            # The node with the watch must be a follower.
             if sick is leader:
                 leader = followers[0]
                 await sick.member.call(sick.node.transfer_leadership(leader.node.node_id, None))
                 await asyncio.sleep(1)
-            began_at, arrival = virtual.scheduler.now, virtual.network.arrival
+            began_at = virtual.scheduler.now
+            arrival = virtual.network.arrival
             if fault == "disk":
                 slow_disk(sick, LAG_S)
-            else:  # a queue that builds up slowly, so that no heartbeat is missed
+            else:
+                # The link's delay builds up slowly, so that no heartbeat is missed.
                 slow = (leader.member.name, sick.member.name)
                 virtual.network.arrival = lambda *link: (
                     arrival(*link) + (link == slow) * min(LAG_S, (virtual.scheduler.now - began_at) / 2)
@@ -301,13 +347,16 @@ async def test_a_watch_leaves_a_follower_that_lags(virtual, fault):
                 await asyncio.sleep(0.1)
             task.cancel()
     assert len(delays) == 100
+    # The events of the last three seconds are prompt again.
     assert max(delays[-30:]) < 0.2
 
 
 @pytest.mark.slow
 async def test_a_cluster_that_is_slow_as_a_whole_stays_ready(virtual):
-    three, changes = await serve_three(virtual), []
-    for seconds in (0.1, 0.2, 0.4, 0.8):  # which add up
+    three = await serve_three(virtual)
+    changes = []
+    # The delays add up, so that each write to a log finally takes 1.5 s.
+    for seconds in (0.1, 0.2, 0.4, 0.8):
         for served in three:
             slow_disk(served, seconds)
             served.parts.on_health = changes.append

@@ -1,4 +1,4 @@
-"""A client port with the gateway and two small services behind it."""
+"""A client port with the real RPC server, HTTP router and JSON gateway, but with two fake gRPC methods."""
 
 from __future__ import annotations
 
@@ -17,7 +17,12 @@ from raftkv.server.http.router import HttpRouter
 
 
 class Port:
-    """Range answers with its key and a value of `limit` bytes. Watch answers with each id, and fails for 13."""
+    """A port that serves the page /version, and the fake methods Range and Watch.
+
+    Range returns the request's key, with a value of `limit` zero bytes. Watch answers each request with its watch ID,
+    and fails with "no leader" for the ID 13. The gateway accepts messages of 100,000 bytes, or twice that as JSON. The
+    only allowed origin is https://app.example. `calls` holds the gRPC calls that have arrived.
+    """
 
     def __init__(self):
         self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
@@ -25,7 +30,8 @@ class Port:
         self.server.http1_factory = HttpRouter(
             {"/version": probes.version}, self.gateway, ["https://app.example"]
         ).create_connection
-        self.calls, self.writers = [], []
+        self.calls = []
+        self.writers = []
 
     async def range(self, call):
         self.calls.append(call)
@@ -41,12 +47,14 @@ class Port:
         await call.wait_end()
 
     async def open(self, data=b""):
+        """Connect to the port, send `data`, and return the reader and the writer."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.number)
         self.writers.append(writer)
         writer.write(data)
         return reader, writer
 
     async def exchange(self, data):
+        """Send `data` on a new connection, close the sending side, and return all that the server sends."""
         reader, writer = await self.open(data)
         writer.write_eof()
         return await reader.read()

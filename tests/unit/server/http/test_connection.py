@@ -1,4 +1,13 @@
-"""HTTP/1.1 and the gateway over real sockets, with clients that are slow, gone, hasty or wrong."""
+"""HTTP/1.1 and the JSON gateway over real sockets, with clients that are slow, gone, hasty or wrong.
+
+`Port` is the real server with the page /version, whose body contains "etcdserver", and with two fake methods. Range
+returns the request's key with a value of `limit` zero bytes. Watch answers each request with its watch ID, and fails
+with "no leader" for the ID 13. A JSON body may have 200,000 bytes, which is also the buffer budget that all large
+bodies share. The only allowed origin is https://app.example.
+
+`port.open(data)` connects and sends. `port.exchange(data)` also closes the sending side, and returns all that the
+server sends. `port.calls` holds the gRPC calls that have arrived.
+"""
 
 import asyncio
 import contextlib
@@ -27,6 +36,7 @@ def chunk(data):
 
 @pytest.fixture
 async def port(caplog):
+    """A listening `Port`. Afterwards, every connection, task and buffer must be released, and no error logged."""
     port = Port()
     port.number = await port.server.bind("127.0.0.1:0")
     await port.server.start()
@@ -72,6 +82,7 @@ async def test_a_client_that_asks_first_is_told_to_go_on(port):
 
 
 async def test_a_stream_takes_requests_while_it_answers_and_ends_with_its_error(port):
+    # The second request is split across two chunks, in the middle of a word.
     reader, writer = await port.open(
         WATCH + chunk(b'{"create_request":{"watch_id":1}} {"create_request":{"prev_kv":tr')
     )
@@ -103,12 +114,14 @@ async def test_a_stream_ends_when_its_client_leaves(port, padding):
     ],
 )
 async def test_a_client_that_falls_silent_is_dropped(port, monkeypatch, limit, sent, answer):
+    """The client sends `sent` and nothing more. After the timeout `limit`, the server has sent `answer` and closes."""
     monkeypatch.setattr(*limit, 0.2)
     monkeypatch.setattr(connection, "LINGER_S", 0.01)
     reader, _ = await port.open(sent)
     try:
         received = await reader.read()
-    except ConnectionResetError:  # the time ran out before a stalled server had read what was sent
+    except ConnectionResetError:
+        # The time ran out before a stalled server had read what was sent.
         received = b""
     assert received[:12] == answer
 
@@ -129,6 +142,7 @@ async def test_a_stream_that_is_not_read_is_dropped(port, monkeypatch):
 
 
 async def test_a_last_answer_is_not_left_to_a_closed_transport(port):
+    """The server closes the connection only after a large last response has been sent."""
     reader, _ = await port.open(post(b'{"limit":9000000}', b"Connection: close\r\n"))
     await reader.readline()
     (served,) = port.server._connections
@@ -138,8 +152,10 @@ async def test_a_last_answer_is_not_left_to_a_closed_transport(port):
 
 async def test_the_work_of_parsing_is_bounded_for_each_message(port):
     assert b"more than 20000 JSON values" in await port.exchange(post(b'{"x":[' + b"[]," * 20_000 + b"0]}"))
+    # A message of a stream may fail to parse only 16 times while it is incomplete, and each "}" is an attempt.
     reader, _ = await port.open(WATCH + chunk(b'{"x":[') + chunk(b"{},") * 20)
     assert b" 400 " in await reader.readline()
+    # The limit of values applies to each message: these 101 messages together have more than 30,000.
     many = b'{"x":[%b0]}' % (b"0," * 300) * 100
     reader, _ = await port.open(post(many + b'{"create_request":{"watch_id":7}}', path=b"watch"))
     assert (await reader.readuntil(b'"7"')).count(b"result") == 101
@@ -169,6 +185,7 @@ async def test_only_pages_of_a_named_origin_get_in(port):
 
 
 async def test_a_full_port_answers_pages_only(port):
+    """A port at its limit of connections still serves pages such as /version, but no API calls."""
     port.server.connections_max = 0
     assert b" 200 " in await port.exchange(VERSION)
     assert b" 503 " in await port.exchange(post(b"{}"))
@@ -179,10 +196,12 @@ async def test_a_malformed_request_is_not_quoted(port, caplog):
     await eventually(lambda: caplog.text)
     assert answer.startswith(b"HTTP/1.1 400")
     assert "secret" not in answer.decode() + caplog.text
+    # Headers that are too long get the status 431.
     assert b" 431 " in await port.exchange(VERSION[:-2] + b"Long: " + b"x" * 400_000)
 
 
 async def test_damaged_requests_leave_no_error_and_nothing_open(port):
+    """The server survives 300 randomly damaged inputs. The fixture checks for errors and leaks."""
     chance = random.Random(1)
     whole = [
         VERSION,
@@ -203,6 +222,7 @@ async def test_damaged_requests_leave_no_error_and_nothing_open(port):
 
 
 async def test_urgent_work_runs_before_a_request_is_read(port):
+    """The hook `before_read`, in which a node does Raft's urgent work, runs before the request becomes a call."""
     calls_so_far = []
     port.server.before_read = lambda: calls_so_far.append(len(port.calls))
     assert b"200 OK" in await port.exchange(post(b'{"key":"AAAA"}'))

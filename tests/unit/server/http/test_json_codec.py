@@ -13,6 +13,7 @@ from raftkv.server.http.routes import ROUTES
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("key", ["+/8=", "-_8", "+/\r\n8=\n"])
 def test_files_and_base64_as_people_have_them(encoding, key):
+    """Windows encodings, URL-safe, unpadded or wrapped base64, and an integer written as a float are understood."""
     body = json.dumps({"key": key, "lease": 1e3}, indent=1).replace("\n", "\r\n").encode(encoding)
     assert PutRequest.FromString(parse(text_of(body), PutRequest)[0]) == PutRequest(key=b"\xfb\xff", lease=1000)
 
@@ -40,7 +41,9 @@ def test_an_error_names_the_field_and_not_its_content(text, error):
 
 
 def test_any_value_in_any_field_is_taken_or_refused():
-    chance, outcomes = random.Random(1), set()
+    """Odd values in random fields of each request type give a valid message or `InvalidJson`, never another error."""
+    chance = random.Random(1)
+    outcomes = set()
     values = [None, True, -1, 1 << 70, 0.5, float("nan"), float("inf"), "", "7", "AAAA", "\ud800", [], [None], {}, [{}]]
 
     def filled(message):

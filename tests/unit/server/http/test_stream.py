@@ -1,4 +1,10 @@
-"""The HTTP pages and the JSON gateway over HTTP/2, against the h2 library as the client."""
+"""The HTTP pages and the JSON gateway over HTTP/2, against the h2 library as the client.
+
+`Port` is the real server with the page /version, whose body contains "etcdserver", and with two fake methods. Range
+returns the request's key with a value of `limit` zero bytes, which base64 makes a third longer. Watch answers each
+request with its watch ID, and fails with "no leader" for the ID 13. The gateway's buffer budget is 200,000 bytes. The
+flow-control window of a stream starts at HTTP/2's 65,535 bytes.
+"""
 
 import asyncio
 import json
@@ -16,14 +22,22 @@ from tests.unit.server.http.port import Port
 
 
 class Client:
+    """An HTTP/2 client that records each stream's headers, body and end. It reads only during `until`."""
+
     def __init__(self, port, reader, writer):
-        self.port, self.reader, self.writer, self.h2 = port, reader, writer, H2Connection()
-        self.headers, self.bodies, self.ended = {}, defaultdict(bytes), set()
+        self.port = port
+        self.reader = reader
+        self.writer = writer
+        self.h2 = H2Connection()
+        self.headers = {}
+        self.bodies = defaultdict(bytes)
+        self.ended = set()
         self.h2.initiate_connection()
         self.h2.increment_flow_control_window(1 << 30)
         self.unread = set()  # the streams whose windows stay closed
 
     def request(self, method, path, body=b"", *, end=True, headers=()):
+        """Queue a request, and return its stream ID. Unless `end` is set, the request's body stays open."""
         stream = self.h2.get_next_available_stream_id()
         fields = [(":method", method), (":path", path), (":scheme", "http"), (":authority", "a"), *headers]
         self.h2.send_headers(stream, fields, end_stream=end and not body)
@@ -32,6 +46,7 @@ class Client:
         return stream
 
     async def until(self, condition):
+        """Send what is queued, and process the server's frames until `condition` holds."""
         self.writer.write(self.h2.data_to_send())
         while not condition():
             data = await asyncio.wait_for(self.reader.read(1 << 16), 30)
@@ -48,6 +63,7 @@ class Client:
             self.writer.write(self.h2.data_to_send())
 
     async def response(self, stream):
+        """Wait for the end of the stream, and return its status and body."""
         await self.until(lambda: stream in self.ended)
         return int(self.headers[stream][b":status"]), self.bodies[stream]
 
@@ -58,6 +74,7 @@ async def fail(connection, request):
 
 @pytest.fixture
 async def client():
+    """A client of a `Port` that also has the broken page /fail. Afterwards, all buffers must be released."""
     port = Port()
     HttpRouter({"/version": probes.version, "/fail": fail}, port.gateway, ["https://app.example"]).attach(port.server)
     buffers = port.server.buffers = port.gateway.buffers = Buffers(1 << 30, 1 << 30, 0)
@@ -67,7 +84,9 @@ async def client():
     yield client
     client.writer.transport.abort()
     await eventually(lambda: not port.server.connection_count and not port.server._tasks)
-    assert (port.gateway._free_buffer_bytes, buffers.incoming.bytes, buffers.outgoing.bytes) == (200_000, 0, 0)
+    assert port.gateway._free_buffer_bytes == 200_000
+    assert buffers.incoming.bytes == 0
+    assert buffers.outgoing.bytes == 0
     await port.server.stop(0)
     port.gateway.close()
 
@@ -85,8 +104,9 @@ async def test_requests_share_a_connection_and_fail_alone(client):
         client.request("GET", "/version?x=1"): (200, b"etcdserver"),
     }
     for stream, (status, text) in streams.items():
-        answer = await client.response(stream)
-        assert (answer[0], text in answer[1]) == (status, True), answer
+        actual_status, body = await client.response(stream)
+        assert actual_status == status, body
+        assert text in body
 
 
 async def test_a_client_that_waits_for_100_continue_gets_it(client):
@@ -120,10 +140,12 @@ async def test_the_oldest_unread_response_is_preempted(client):
     slow = client.request("POST", "/v3/kv/range", b'{"limit":300000}')
     client.unread.add(slow)
     await client.until(lambda: len(client.bodies[slow]) == 65_535)
+    # The memory for responses is now used up, so the next response displaces the unread one.
     outgoing.bytes_max = outgoing.bytes
     assert (await client.response(client.request("POST", "/v3/kv/range", b'{"limit":300000}')))[0] == 200
     await client.until(lambda: slow not in client.h2.streams or client.h2.streams[slow].closed)
-    assert slow not in client.ended  # or the client would take a part for the whole
+    # The stream is reset and not ended, because the client must not take a part of the body for the whole.
+    assert slow not in client.ended
 
 
 async def test_a_stream_goes_both_ways_until_it_fails(client):
@@ -131,17 +153,20 @@ async def test_a_stream_goes_both_ways_until_it_fails(client):
     await client.until(lambda: b'"watch_id":"1"' in client.bodies[stream])
     client.h2.send_data(stream, b'{"create_request":{"watch_id":13}}')
     status, body = await client.response(stream)
-    assert (status, b"no leader" in body.splitlines()[-1]) == (200, True)
+    assert status == 200
+    assert b"no leader" in body.splitlines()[-1]
 
 
 async def test_a_blocked_stream_resumes_and_a_reset_ends_its_call(client):
     stream = client.request("POST", "/v3/watch", b'{"create_request":{"watch_id":1}}')
     await client.until(lambda: client.bodies[stream])
     (call,) = client.port.calls
-    call.send(*[b"\x10\x07"] * 10_000)  # watch_id 7; several windows of JSON
+    # Each message is a response with the watch ID 7. As JSON, they fill several windows.
+    call.send(*[b"\x10\x07"] * 10_000)
     assert call.blocked
     await client.until(lambda: client.bodies[stream].count(b"\n") == 10_001)
     client.h2.reset_stream(stream)
+    # This only sends the reset.
     await client.until(lambda: True)
     await eventually(lambda: call.final_status is not None)
 
@@ -151,4 +176,5 @@ async def test_a_client_may_leave_in_the_middle(client):
     client.h2.reset_stream(client.request("GET", "/version"))
     client.unread.add(slow := client.request("POST", "/v3/kv/range", b'{"limit":3000000}'))
     await client.until(lambda: client.bodies[slow])
-    assert client.port.gateway._free_buffer_bytes < 200_000  # the fixture checks that everything is released
+    # Buffers are in use now. The fixture drops the connection, and checks that they are released.
+    assert client.port.gateway._free_buffer_bytes < 200_000

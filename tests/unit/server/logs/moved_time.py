@@ -1,4 +1,4 @@
-"""A clock for the tests of reminders."""
+"""A fake clock and fake timers for a real event loop, for the tests of rate-limited log lines."""
 
 import asyncio
 from collections.abc import Callable
@@ -7,7 +7,7 @@ import pytest
 
 
 class Time:
-    """The event loop's clock, which the test moves; timers run when they are due."""
+    """Replaces the loop's `time` and `call_later`, so that time passes only in `go_on`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, monkeypatch: pytest.MonkeyPatch) -> None:
         self._now = 1000.0
@@ -22,6 +22,7 @@ class Time:
         return handle
 
     def go_on(self, seconds: float) -> None:
+        """Advance the clock by `seconds`, and run each timer at the time when it is due."""
         end = self._now + seconds
         while due := sorted([timer for timer in self._timers if timer[0] <= end], key=lambda timer: timer[0]):
             self._timers.remove(due[0])

@@ -1,4 +1,7 @@
-"""A logged exception names its place in the code, and contains nothing that a client has sent."""
+"""A logged exception names its place in the code, and contains nothing that a client has sent.
+
+The message of an exception is logged only if its type is known to hold no client data. SECRET stands for such data.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +92,11 @@ def caught(call: Callable[[], object]) -> Exception:
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 @pytest.mark.parametrize("debug", [(), ("debug",)], ids=["", "debug"])
 def test_no_way_into_the_log_shows_what_a_request_held(form: str, loop: str, debug: tuple[str, ...]) -> None:
+    """PROGRAM sets up a node's logging, and lets an exception that holds the secret reach the log in every way.
+
+    Seven ways are logged as "internal_error": a forgotten task, a loop callback, structlog, the logging module, a
+    thread, a finalizer and an uncaught exception. A task group's failure is logged as "node_failed".
+    """
     command = [sys.executable, "-c", PROGRAM, form, loop, *debug]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 1
@@ -104,7 +112,8 @@ def test_no_way_into_the_log_shows_what_a_request_held(form: str, loop: str, deb
         lines = [json.loads(line) for line in done.stderr.splitlines()]
         failed = next(line for line in lines if line["event"] == "node_failed")
         group, member = failed["exception"]
-        assert (group["exc_value"], member["role"]) == ("errors: 1", "member")
+        assert group["exc_value"] == "errors: 1"
+        assert member["role"] == "member"
         assert [frame["name"] for frame in member["frames"]] == ["fail", "fail"]
 
 
@@ -121,12 +130,14 @@ def test_texts_that_name_no_data_are_shown() -> None:
 
 
 def test_being_our_own_does_not_make_a_message_safe() -> None:
+    """raftkv's own exceptions may quote a request too, including a class that a later version adds."""
     future_error = type("FutureError", (Exception,), {"__module__": "raftkv.state.future"})
     for error in (future_error(SECRET), InvalidField("key", SECRET), CallStatus("NOT_FOUND", SECRET)):
         assert SECRET not in json.dumps(describe_exception(error))
 
 
 def test_the_place_is_that_in_our_own_code() -> None:
+    """The location of an exception is its innermost frame in raftkv, here a function that was given None."""
     fault = caught(lambda: validate.check_put(None, None))  # type: ignore[arg-type]
     assert location_of(fault).startswith("raftkv/state/validate.py:")
     assert location_of(fault).endswith(" _check_put")
@@ -135,6 +146,7 @@ def test_the_place_is_that_in_our_own_code() -> None:
 
 def test_causes_and_depth_are_bounded() -> None:
     def down(frames: int, causes: int) -> int:
+        """Recurse `frames` deep, and raise an exception with a chain of `causes` further deep tracebacks."""
         if frames:
             return down(frames - 1, causes)
         try:
@@ -169,5 +181,6 @@ def test_no_line_is_longer_than_the_limit(render: Callable[..., str], fields: di
     assert writer.flush(30)
     line = os.read(reader, 1 << 20)
     assert len(line) <= LINE_BYTES_MAX
+    # The event's name and the term survive the shortening.
     assert b"long" in line
     assert b"7" in line

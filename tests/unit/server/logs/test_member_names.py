@@ -1,4 +1,4 @@
-"""Names beside ids."""
+"""Log lines and errors show a member's name beside its hexadecimal ID."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ class Members(dict[int, str]):
 
 
 def test_a_removed_member_keeps_its_name_and_an_unknown_one_gets_none() -> None:
-    processor, members = MemberNames(), Members({A: "n1"})
+    """The log processor fills in `name` for the line's `peer`, once it has a source of names. B is no member."""
+    processor = MemberNames()
+    members = Members({A: "n1"})
     line = {"peer": f"{A:x}", "name": "", "leader": f"{B:x}", "target": "not an id"}
     assert processor(None, "info", line) == line
     processor.use(members.name_of)

@@ -1,10 +1,14 @@
-"""A repeated problem gets a few log lines, which say since when and how often it occurs."""
+"""A repeated problem gets a few log lines, which say since when and how often it occurs.
+
+`RateLimitedLog.add` reports one occurrence. A line's `count` is the number of all occurrences so far. `end` returns the
+fields for a line about the recovery, or {} if nothing was logged. `Time.go_on` advances a fake clock.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -13,8 +17,6 @@ from structlog.testing import capture_logs
 
 from raftkv.server.logs.repeated import CHECK_S, QUIET_S, REMIND_S_MAX, RateLimitedLog
 from tests.unit.server.logs.moved_time import Time
-
-Pass = Callable[[float], None]
 
 
 @pytest.fixture
@@ -54,6 +56,7 @@ async def test_reminders_come_at_growing_intervals(lines: list[Any], time: Time)
         trouble.add()
         time.go_on(1)
     counts = [line["count"] for line in lines]
+    # There is one occurrence a second, so the differences between the counts are the seconds between the lines.
     gaps = [after - before for before, after in itertools.pairwise(counts)]
     assert gaps == sorted(gaps)
     assert gaps[-1] == pytest.approx(REMIND_S_MAX, abs=CHECK_S)
@@ -68,13 +71,15 @@ async def test_what_is_over_soon_enough_gets_no_line(lines: list[Any], time: Tim
     time.go_on(5)
     assert lines == []
     trouble.add(reason="connection refused")
-    time.go_on(1)  # it occurred only once, and that counts
+    # A single occurrence is logged too, if the problem has not ended within the grace period.
+    time.go_on(1)
     assert [(line["reason"], line["count"]) for line in lines] == [("connection refused", 1)]
     trouble.add(reason="connection refused")
     assert len(lines) == 1
 
 
 async def test_trouble_that_stays_away_is_over_and_nothing_of_it_is_lost(lines: list[Any], time: Time) -> None:
+    """After QUIET_S without an occurrence, a last line gives the total, and the count starts again."""
     trouble = RateLimitedLog(structlog.get_logger(), "apply_slow")
     for _ in range(5):
         trouble.add(took_s=0.2)

@@ -1,4 +1,8 @@
-"""Logging never blocks the caller, and all lines have the same fields."""
+"""Logging never blocks the caller, and all lines have the same fields.
+
+`LogWriter.put` queues an event, and a thread renders it and writes it to a descriptor. `flush(timeout)` returns whether
+everything was written in time.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,7 @@ writer.flush()
 
 
 def run(settings: str) -> list[str]:
+    """Run PROGRAM with these settings of `NodeConfig`, and return the lines that it has logged."""
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, settings], capture_output=True, text=True, check=True, timeout=60
     )
@@ -60,7 +65,8 @@ def test_json_lines_have_the_fixed_names_first() -> None:
     assert list(lines[0]) == ["ts", "level", "event", "node", "term", "index", "peer", "extra"]
     assert {line["node"] for line in lines} == {"n1"}
     assert lines[2]["exception"][0]["exc_type"] == "ZeroDivisionError"
-    assert (lines[3]["level"], lines[3]["logger"]) == ("warning", "grpc")
+    assert lines[3]["level"] == "warning"
+    assert lines[3]["logger"] == "grpc"
     assert "a warning" in lines[4]["event"]
     assert len(lines) == 5
 
@@ -75,11 +81,15 @@ def test_console_lines_are_for_people() -> None:
 
 
 def test_a_pipe_that_nobody_reads_stops_nobody() -> None:
-    """Row 80 of the bug catalogue: an etcd whose log was blocked let reads hang."""
+    """Lines that fit neither the pipe nor the queue are dropped and counted. In etcd, a blocked log let reads hang.
+
+    This is row 80 of the bug catalogue.
+    """
     reader, writer_end = os.pipe()
     writer = LogWriter(writer_end, render_json, lines_max=100)
     for number in range(1000):
-        writer.put({"event": "x" * 4000, "level": "info", "number": number})  # a pipe holds 64 KiB
+        # A pipe holds 64 KiB, which is 16 of these lines.
+        writer.put({"event": "x" * 4000, "level": "info", "number": number})
     assert writer.dropped > 800
     assert not writer.flush(0.05)
     # The pipe is read again: the queued lines come, and then the number of lost ones.
@@ -98,15 +108,24 @@ def test_a_pipe_that_nobody_reads_stops_nobody() -> None:
 
 
 def test_a_line_that_is_put_while_the_thread_falls_idle_is_waited_for() -> None:
-    """The thread finds the queue empty just before the line is added."""
-    waits, go = threading.Event(), threading.Event()
+    """`flush` waits for a line that was queued just after the thread had found the queue empty.
+
+    The test forces this order: `put` begins, the thread writes the first line and goes to sleep, and only then does
+    `put` add the second line. Rendering the second line blocks until `read` is set, so the first `flush` must fail.
+    """
+    waits = threading.Event()
+    go = threading.Event()
 
     class Wake(threading.Event):
+        """The event on which the idle thread sleeps. It reports the sleep through `waits`."""
+
         def wait(self, timeout: float | None = None) -> bool:
             waits.set()
             return super().wait(timeout)
 
     class Queue(deque[Any]):
+        """A queue that lets the thread go on, and adds the second line only when the thread sleeps."""
+
         def append(self, event: Any) -> None:
             if event == {"event": "second"}:
                 go.set()
@@ -122,7 +141,9 @@ def test_a_line_that_is_put_while_the_thread_falls_idle_is_waited_for() -> None:
     read = threading.Event()
     reader, writer_end = os.pipe()
     writer = LogWriter(writer_end, render)
-    first_wake, writer._wake_event, writer._queue = writer._wake_event, Wake(), Queue()
+    first_wake = writer._wake_event
+    writer._wake_event = Wake()
+    writer._queue = Queue()
     writer._queue.append({"event": "first"})
     first_wake.set()
     writer.put({"event": "second"})

@@ -1,4 +1,9 @@
-"""A node asks the members of a running cluster for its own entry."""
+"""A starting node, n4, asks the members of a running cluster for its own entry in the member list.
+
+`three` holds the real leader n1 and its followers, in virtual time. `hold` keeps a node from applying anything until
+`release`, and `pending` counts the requests that wait for it. `lose_leader` freezes n1 and n3, and returns n2. With the
+setting `rejoin`, a node may ask to be added by itself.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,7 @@ async def add(leader: Served) -> int:
 
 
 async def test_a_member_that_lags_does_not_turn_a_new_one_away(three: list[Served]) -> None:
-    """It has not applied the change that added the new one."""
+    """A member that has not applied the addition of n4 catches up before it answers."""
     leader, lagging, _ = three
     lagging.hold()
     node_id = await add(leader)
@@ -62,20 +67,26 @@ async def test_a_node_that_was_not_added_is_turned_away(three: list[Served]) -> 
 
 
 async def test_an_older_version_leaves_adding_to_the_operator(three: list[Served]) -> None:
-    """Its peer port only lists the members."""
-    old, config = three[0], added(three[0], rejoin=True)
+    """The peer port of an older version only lists the members, so n4 can join only after `member add`."""
+    old = three[0]
+    config = added(three[0], rejoin=True)
     del old.parts.peer_server._handlers[ADD_PATH]
     with pytest.raises(JoinRefused, match=f"run `raftkv member add n4 --peer {OWN_ADDRESS}`, then start"):
         await join(config, old.node.environment)
-    assert await add(old) == (await join(config, old.node.environment)).node_id
+    node_id = await add(old)
+    assert (await join(config, old.node.environment)).node_id == node_id
 
 
 async def test_a_founder_gives_up_its_id_only_for_its_own_cluster(three: list[Served]) -> None:
-    founder, dial = copy.copy(three[1].node), three[1].node.environment.dial_peer
+    """`is_outdated` says whether an initial member must drop its ID and join anew. The test asks with a copy of n2."""
+    founder = copy.copy(three[1].node)
+    dial = three[1].node.environment.dial_peer
     founder.config = added(three[0], rejoin=True)
     assert not await is_outdated(founder, dial), "it is a member"
+    # The node's own cluster does not list this ID.
     founder.node_id += 1
     assert await is_outdated(founder, dial)
+    # The member list of another cluster proves nothing.
     founder.cluster_id += 1
     assert not await is_outdated(founder, dial)
 

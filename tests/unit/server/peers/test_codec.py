@@ -26,7 +26,8 @@ def filled(kind: type) -> object:
     return kind(**values)
 
 
-KINDS = [kind for kind in typing.get_args(m.Message) if kind is not m.InstallSnapshot]  # that one is made on arrival
+# InstallSnapshot is never sent as a message. The receiver creates it when a snapshot has arrived.
+KINDS = [kind for kind in typing.get_args(m.Message) if kind is not m.InstallSnapshot]
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
@@ -43,6 +44,7 @@ def test_forwarded_commands() -> None:
 
 
 def test_a_kind_of_a_later_version_is_passed_over_and_an_entry_of_one_is_not() -> None:
+    """Raft tolerates a lost message, so an unknown kind is skipped. An unknown kind of log entry is an error."""
     batch = raft_pb2.PeerBatch()
     batch.messages.add()
     assert codec.from_batch(batch) == []

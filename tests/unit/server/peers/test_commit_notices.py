@@ -1,4 +1,9 @@
-"""Followers hear of a commit at once after a pause, and not while one write follows another."""
+"""Followers hear of a commit at once after a pause, and not while one write follows another.
+
+A *commit notice* is an extra message with the new commit index. `CommitNotices` sends one after a write that follows a
+pause of PAUSE_S (10 ms), and otherwise only once the writes pause. `LocalReaders` reports whether a follower has
+readers or watches, and therefore wants a notice of every commit.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,7 @@ class Loop:
 
 
 class Leader:
-    """A leader whose writes are committed after a while."""
+    """The real `CommitNotices` of a fake leader. `notified_at` holds the time of each notice."""
 
     def __init__(self) -> None:
         self.loop = Loop()
@@ -73,7 +78,8 @@ def leader() -> Leader:
 def test_after_a_pause_the_followers_are_notified_as_soon_as_the_answer_has_left(leader: Leader) -> None:
     for _ in range(3):
         committed = leader.write(seconds=0.02)
-        assert leader.notified_at[-1:] != [committed]  # the answer leaves first, in the next rounds of the loop
+        # The notice waits for later iterations of the loop, so that the client's answer leaves first.
+        assert leader.notified_at[-1:] != [committed]
         leader.loop.run()
         assert leader.notified_at[-1] == committed
         leader.loop.run(0.05)
@@ -88,15 +94,19 @@ def test_while_one_write_follows_another_only_the_last_is_notified(leader: Leade
     assert len(leader.notified_at) == 1
     wake_ups = leader.loop.wake_ups
     for _ in range(50):
-        leader.loop.run(max(0.0005, seconds / 2))  # on a busy machine the writer is slow, too
+        # The gap grows with the writes, because on a busy machine the client is slow too.
+        leader.loop.run(max(0.0005, seconds / 2))
         committed = leader.write(seconds)
-    assert (len(leader.notified_at), leader.loop.wake_ups) == (1, wake_ups)
+    assert len(leader.notified_at) == 1
+    # The series has not even run a timer.
+    assert leader.loop.wake_ups == wake_ups
     leader.loop.run(0.1)
     assert len(leader.notified_at) == 2
     assert leader.notified_at[-1] == pytest.approx(committed + PAUSE_S, abs=PAUSE_S / 2)
 
 
 def test_interest_begins_with_a_read_and_fades() -> None:
+    """The follower wants notices until READER_IDLE_S after its last read or watch. `said` records each change."""
     loop = Loop()
     said: list[bool] = []
     readers = LocalReaders(loop, said.append)  # type: ignore[arg-type]
@@ -114,7 +124,8 @@ def test_interest_begins_with_a_read_and_fades() -> None:
     readers.deactivate_if_idle()
     assert said == [True, False, True]
     readers.set_watched(False)
-    readers.deactivate_if_idle()  # the client may watch again
+    # The interest outlasts the watch for a while, because the client may watch again.
+    readers.deactivate_if_idle()
     assert said == [True, False, True]
     loop.run(2 * READER_IDLE_S)
     readers.deactivate_if_idle()
@@ -122,6 +133,7 @@ def test_interest_begins_with_a_read_and_fades() -> None:
 
 
 def test_a_little_work_between_two_writes_is_no_pause(leader: Leader) -> None:
+    """With gaps of 4 ms, only the first write and the end of the series cause a notice."""
     for _ in range(20):
         leader.write()
         leader.loop.run(0.004)

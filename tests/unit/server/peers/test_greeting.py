@@ -1,4 +1,8 @@
-"""What nodes say of themselves when they dial each other."""
+"""What nodes say of themselves when they dial each other.
+
+A greeting travels in the headers of the call, and a refusal in its status. FULL is a greeting with every field set.
+`level` is the sender's feature level, and `store` is the identity of its data directory.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ def test_a_greeting_arrives_as_it_was_meant(greeting: Greeting) -> None:
 
 
 @pytest.mark.parametrize("verdict", Verdict)
-def test_so_does_a_refusal(verdict: Verdict) -> None:
+def test_a_refusal_arrives_as_it_was_meant(verdict: Verdict) -> None:
     refusal = GreetingRefusal("no", verdict, FULL)
     assert from_status(to_status(refusal)) == refusal
 
@@ -36,6 +40,7 @@ def test_the_refusal_of_an_older_version_has_only_its_reason() -> None:
 
 
 def test_a_node_without_a_level_understands_the_record_of_stores() -> None:
+    """A version that sends its store but no level has level 1, the level that introduced stores."""
     assert from_headers({"raftkv-cluster": "1", "raftkv-store": "1"}).level == 1
 
 

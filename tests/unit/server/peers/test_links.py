@@ -1,4 +1,11 @@
-"""Streams between nodes: what is sent on them, and what the log says of them."""
+"""Streams between nodes: what is sent on them, and what the log says of them.
+
+`IncomingStreams` tracks the streams from peers. Its `is_receiving_message(peer)` is true if data has arrived since the
+previous check without completing a message. A follower takes that for a sign of life from its leader.
+
+A `Link` is the outgoing stream to one peer. `run` dials the peer's addresses in order, `send` queues a message, and
+`flush` sends the queue as one batch. `Peers` owns the links, and `update` gives it the current members.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +38,8 @@ from tests.support.waiting import eventually
 
 
 def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
-    streams, stream = IncomingStreams(), cast("Any", FakeCall())
+    streams = IncomingStreams()
+    stream = cast("Any", FakeCall())
     assert not streams.is_receiving_message(2)
     caller = PeerCaller(2, Greeting())
     streams.opened(caller, stream)
@@ -40,6 +48,7 @@ def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     stream.received_data_bytes += 1
     assert streams.is_receiving_message(2)
     stream.received_data_bytes += 1
+    # The byte that has just arrived completes a message.
     streams.received(2, 10)
     assert not streams.is_receiving_message(2), "that was heard anyway"
     stream.received_data_bytes += 1
@@ -49,7 +58,8 @@ def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
 
 async def test_each_part_of_a_message_is_a_sign_of_life_but_a_ping_is_not() -> None:
     """A leader that has stepped down goes on pinging. Its followers must time out all the same."""
-    streams, calls = IncomingStreams(), []
+    streams = IncomingStreams()
+    calls = []
     client = H2Connection()
     client.initiate_connection()
     headers = {":method": "POST", ":scheme": "http", ":path": "/a/b", ":authority": "raftkv"}
@@ -60,6 +70,7 @@ async def test_each_part_of_a_message_is_a_sign_of_life_but_a_ping_is_not() -> N
     )
 
     def counts(data: bytes) -> bool:
+        """Feed `data` to the real HTTP/2 connection, and return whether it counts as a sign of life."""
         connection.data_received(data)
         return streams.is_receiving_message(2)
 
@@ -67,6 +78,7 @@ async def test_each_part_of_a_message_is_a_sign_of_life_but_a_ping_is_not() -> N
         connection.data_received(client.data_to_send())
         streams.opened(PeerCaller(2, Greeting()), calls[0])
         assert not streams.is_receiving_message(2)
+        # The frame has the first 1000 bytes of a gRPC message of 10,000 bytes.
         client.send_data(1, (10_000).to_bytes(5) + bytes(1000))
         frame = client.data_to_send()
         assert [counts(frame[:100]), counts(frame[100:-1]), counts(frame[-1:])] == [True] * 3
@@ -76,7 +88,9 @@ async def test_each_part_of_a_message_is_a_sign_of_life_but_a_ping_is_not() -> N
 
 
 def test_a_stream_that_arrives_late_does_not_hide_the_one_in_use() -> None:
-    streams, in_use, late = IncomingStreams(), PeerCaller(2, Greeting()), PeerCaller(2, Greeting())
+    streams = IncomingStreams()
+    in_use = PeerCaller(2, Greeting())
+    late = PeerCaller(2, Greeting())
     calls = {in_use: FakeCall(), late: FakeCall()}
     for caller, call in calls.items():
         streams.opened(caller, cast("Any", call))
@@ -102,8 +116,8 @@ class FakeCall:
         self.cancelled = True
 
 
-class Named:
-    """A handler that knows names, and ignores all reports."""
+class FakePeerHandler:
+    """Stands in for the node that owns the links. It calls peer N "nN", and ignores all reports."""
 
     def name_of(self, peer: int) -> str:
         return f"n{peer}"
@@ -119,7 +133,8 @@ class Named:
 
 
 def linked(peer: int) -> tuple[Link, FakeCall]:
-    link, call = Link(peer, ["127.0.0.1:1"], lambda: (), cast("Any", Named())), FakeCall()
+    """Return a link that is connected to a fake stream, and that stream."""
+    link, call = Link(peer, ["127.0.0.1:1"], lambda: (), cast("Any", FakePeerHandler())), FakeCall()
     link._call = cast("Any", call)
     return link, call
 
@@ -134,18 +149,21 @@ async def test_what_followers_in_step_get_is_encoded_once(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(codec, "to_batch", noting)
     append = Append(3, 6, 3, (Entry(7, 3, EntryKind.NORMAL, b"x"),), 6)
-    (first, second, behind) = (linked(peer) for peer in (2, 3, 4))
-    for link, _ in (first, second):
-        link.send(append)
-    behind[0].send(Heartbeat(3, 5, 1))
-    behind[0].send(append)
+    first, first_call = linked(2)
+    second, second_call = linked(3)
+    behind, behind_call = linked(4)
+    first.send(append)
+    second.send(append)
+    behind.send(Heartbeat(3, 5, 1))
+    behind.send(append)
+    # The links share this cache of encoded batches.
     shared: dict[tuple[int, ...], bytes] = {}
-    for link, _ in (first, second, behind):
+    for link in (first, second, behind):
         link.flush(shared)
     assert len(encoded) == 2
-    assert first[1].sent == second[1].sent
-    assert len(first[1].sent) == 1
-    received = codec.from_batch(PeerBatch.FromString(behind[1].sent[0]))
+    assert first_call.sent == second_call.sent
+    assert len(first_call.sent) == 1
+    received = codec.from_batch(PeerBatch.FromString(behind_call.sent[0]))
     assert received == [Heartbeat(3, 5, 1), append]
 
 
@@ -186,11 +204,12 @@ async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch
         await call.read()
 
     with capture_logs() as lines:
-        link = Link(0xAB, [address, "not-there.invalid:2380"], lambda: (), cast("Any", Named()))
+        link = Link(0xAB, [address, "not-there.invalid:2380"], lambda: (), cast("Any", FakePeerHandler()))
         running = asyncio.create_task(link.run())
         async with asyncio.timeout(30):
             await eventually(lambda: len(lines) >= 2)
-            await asyncio.sleep(1)  # some more tries
+            # Further attempts fail meanwhile, and must add no lines.
+            await asyncio.sleep(1)
             server = Server({links.STREAM_PATH: take})
             await server.bind(address)
             await server.start()
@@ -199,9 +218,11 @@ async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch
         await asyncio.wait([running])
         server.close()
     told = {line["address"]: (line["event"], line["peer"], line["name"], line["reason"]) for line in lines[:2]}
+    # The peer's ID 0xAB is 171.
     assert told[address] == ("peer_unreachable", "ab", "n171", "connection refused")
     assert told["not-there.invalid:2380"][3].startswith("name not found")
-    assert (lines[2]["event"], lines[2]["after"]) == ("peer_connected", "peer_unreachable")
+    assert lines[2]["event"] == "peer_connected"
+    assert lines[2]["after"] == "peer_unreachable"
     assert lines[2]["since"] == lines[0]["since"]
     assert lines[2]["count"] > 3
 
@@ -245,7 +266,7 @@ async def until_connected(link: Link) -> None:
 async def test_after_an_address_that_ends_the_stream_the_next_one_is_tried(fail: Handler) -> None:
     """Another program may listen at one of the peer's addresses, or a proxy without a node behind it."""
     async with serving(fail) as wrong, serving(accept) as right:
-        link = Link(2, [wrong, right], lambda: (), cast("Any", Named()))
+        link = Link(2, [wrong, right], lambda: (), cast("Any", FakePeerHandler()))
         await until_connected(link)
     assert link.addresses == [right, wrong]
 
@@ -253,9 +274,10 @@ async def test_after_an_address_that_ends_the_stream_the_next_one_is_tried(fail:
 async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_stream() -> None:
     """A new member may be refused by a peer that lags, then accepted, and refused again once it is removed."""
     events: list[str] = []
-    accepted, refused_again = asyncio.Event(), asyncio.Event()
+    accepted = asyncio.Event()
+    refused_again = asyncio.Event()
 
-    class Reports(Named):
+    class Reports(FakePeerHandler):
         def on_connected(self, peer: int) -> None:
             events.append("accepted")
             accepted.set()
@@ -266,6 +288,7 @@ async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_strea
                 refused_again.set()
 
     async def serve(call: Call) -> None:
+        """Refuse the first stream, accept the second and break it, and refuse all later ones."""
         if events != ["node 1 is no member"]:
             raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "node 1 is no member")
         call.send_response_headers()
@@ -286,7 +309,8 @@ async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_strea
 async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader tells it of the commit of its removal after the membership has changed."""
     monkeypatch.setattr(links, "CLOSE_AFTER_REMOVAL_S", 0.1)
-    received, ended = asyncio.Event(), asyncio.Event()
+    received = asyncio.Event()
+    ended = asyncio.Event()
 
     async def take(call: Call) -> None:
         call.send_response_headers()
@@ -297,13 +321,13 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
         finally:
             ended.set()
 
-    class Host(Named):
+    class GreetingHandler(FakePeerHandler):
         def greeting(self, peer: int, *, with_snapshot: bool) -> Greeting:
             return Greeting()
 
     async with serving(take) as address, asyncio.timeout(10):
         peers = Peers(1, 7, rpc_dial)
-        peers.handler = cast("Any", Host())
+        peers.handler = cast("Any", GreetingHandler())
         tasks: list[asyncio.Task[None]] = []
 
         def spawn(coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -313,7 +337,8 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
         peers.update(spawn, {2: [address]})
         await eventually(lambda: peers.is_connected(2))
         peers.update(spawn, {})
-        peers.update(spawn, {2: [address]})  # the member is there again, and is removed once more
+        # The member returns and is removed once more, which must reuse its link.
+        peers.update(spawn, {2: [address]})
         peers.update(spawn, {})
         peers.send(2, Heartbeat(3, 5, 1))
         peers.flush()
@@ -325,6 +350,7 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
 
 
 async def test_a_peer_that_was_unreachable_is_dialled_when_it_announces_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The link would retry only after an hour, but `prefer` makes it dial the announced address at once."""
     monkeypatch.setattr(links, "RECONNECT_BACKOFF", Backoff(3600, 3600))
     dialled = []
 
@@ -333,7 +359,7 @@ async def test_a_peer_that_was_unreachable_is_dialled_when_it_announces_itself(m
         raise ConnectionRefusedError
 
     peers = Peers(1, 7, dial)
-    peers.handler = cast("Any", Named())
+    peers.handler = cast("Any", FakePeerHandler())
     async with asyncio.TaskGroup() as group:
         peers.update(lambda coroutine, name: group.create_task(coroutine), {2: ["old:1"]})
         await eventually(lambda: dialled)
@@ -346,6 +372,10 @@ async def test_a_peer_that_was_unreachable_is_dialled_when_it_announces_itself(m
 
 @pytest.mark.parametrize("works", [False, True])
 async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(works: bool) -> None:
+    """The peer announces "new:1" while "old:1" is being dialled, which either `works` or is refused.
+
+    An address that works moves to the front, and one that fails moves to the end.
+    """
     dialled = []
 
     async def dial(at: str, timeout_s: float) -> Connection:
@@ -356,13 +386,15 @@ async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(wo
                 raise ConnectionRefusedError
         return await rpc_dial(address, timeout_s)
 
-    link = Link(2, ["old:1", "older:1"], lambda: (), cast("Any", Named()), dial)
+    link = Link(2, ["old:1", "older:1"], lambda: (), cast("Any", FakePeerHandler()), dial)
     async with serving(accept) as address:
         await until_connected(link)
     if works:
-        assert (dialled, link.addresses) == (["old:1"], ["old:1", "new:1", "older:1"])
+        assert dialled == ["old:1"]
+        assert link.addresses == ["old:1", "new:1", "older:1"]
     else:
-        assert (dialled, link.addresses) == (["old:1", "new:1"], ["new:1", "older:1", "old:1"])
+        assert dialled == ["old:1", "new:1"]
+        assert link.addresses == ["new:1", "older:1", "old:1"]
 
 
 @pytest.mark.parametrize(

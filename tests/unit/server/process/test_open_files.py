@@ -27,6 +27,11 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], open_files.connections_max(
     ],
 )
 def test_the_soft_limit_becomes_the_hard_one(soft: int, hard: int, files: int, connections: int, event: str) -> None:
+    """A process that starts with the limits `soft` and `hard` may then open `files`, and accept `connections`.
+
+    The node keeps 320 descriptors for itself, and 640 more at a limit of 8192, but clients get at least a quarter. With
+    fewer than 1024 connections, the logged `event` is a warning.
+    """
     words = [sys.executable, "-c", PROGRAM, str(soft), str(hard)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=True)
     assert done.stderr.split() == [str(files), str(connections)]

@@ -17,6 +17,7 @@ from raftkv.server.settings.config import NodeConfig
 
 
 async def test_a_node_without_anybody_to_ask_does_not_wait_for_ever(tmp_path: Path) -> None:
+    """The node is told to join an existing cluster, but its `initial_cluster` lists only itself."""
     config = NodeConfig(name="n1", data_dir=tmp_path, initial_cluster_state="existing")
     with pytest.raises(JoinRefused, match="names no other member"):
         async with asyncio.timeout(30):
@@ -24,7 +25,7 @@ async def test_a_node_without_anybody_to_ask_does_not_wait_for_ever(tmp_path: Pa
 
 
 async def test_a_node_that_stops_gives_up_telling_its_addresses(tmp_path: Path) -> None:
-    """`propose` refuses at once then, so that trying again would keep the event loop busy for ever."""
+    """Publishing the node's addresses returns if `propose` raises `Stopping`. Retrying would make this test hang."""
 
     async def propose(*_: object, deadline: None) -> None:
         raise Stopping

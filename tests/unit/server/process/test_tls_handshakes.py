@@ -34,10 +34,14 @@ def day(number):
 
 
 class Certificate:
-    """A certificate whose file also has the intermediate CA, if there is one."""
+    """A key and a certificate, saved as NAME.key and NAME.pem. The file also has any intermediate CA.
+
+    `days` is the period of validity relative to today. Without an issuer, the certificate is self-signed.
+    """
 
     def __init__(self, directory, name, issuer=None, *, is_ca=False, days=(-1, 90), hosts=("127.0.0.1",)):
-        self.key, self.serial = ec.generate_private_key(ec.SECP256R1()), x509.random_serial_number()
+        self.key = ec.generate_private_key(ec.SECP256R1())
+        self.serial = x509.random_serial_number()
         self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
         signer = issuer or self
         names = [x509.IPAddress(ipaddress.ip_address(h)) if h[0].isdigit() else x509.DNSName(h) for h in hosts]
@@ -48,25 +52,33 @@ class Certificate:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         self.pem = builder.sign(signer.key, hashes.SHA256()).public_bytes(Encoding.PEM)
         self.chain = self.pem + issuer.chain if issuer else b""
-        self.file, self.key_file = directory / f"{name}.pem", directory / f"{name}.key"
+        self.file = directory / f"{name}.pem"
+        self.key_file = directory / f"{name}.key"
         self.file.write_bytes(self.chain or self.pem)
         self.key_file.write_bytes(self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
 class Ports:
-    """A CA, and servers that use a node's TLS."""
+    """A CA, and real servers that use a node's TLS and require a client certificate from that CA.
+
+    `own` is the server's certificate, with the common name "node". `user` is the default client's, named "user".
+    """
 
     def __init__(self, directory):
-        self.directory, self.servers, self.crl = directory, [], directory / "crl"
+        self.directory = directory
+        self.servers = []
+        self.crl = directory / "crl"
         self.ca = Certificate(directory, "ca", is_ca=True)
-        self.own, self.user = self.issue("node"), self.issue("user")
+        self.own = self.issue("node")
+        self.user = self.issue("user")
 
     def issue(self, name, issuer=None, **details):
         return Certificate(self.directory, name, issuer or self.ca, **details)
 
     def revoke(self, *certificates, encoding=Encoding.PEM):
+        """Write a revocation list with exactly these certificates. It is past its date of renewal, which is allowed."""
         entries = [x509.RevokedCertificateBuilder(each.serial, day(-2)).build() for each in certificates]
-        builder = x509.CertificateRevocationListBuilder(self.ca.subject, day(-2), day(-1), [], entries)  # not renewed
+        builder = x509.CertificateRevocationListBuilder(self.ca.subject, day(-2), day(-1), [], entries)
         self.crl.write_bytes(builder.sign(self.ca.key, hashes.SHA256()).public_bytes(encoding))
 
     def node_tls(self, own, **settings):
@@ -75,7 +87,9 @@ class Ports:
         return NodeTls(NodeConfig(name="n1", data_dir="unused", **{k: str(v) for k, v in (files | settings).items()}))
 
     async def serve(self, side="client", **settings):
-        self.tls, server = self.node_tls(self.own, **settings), Server({})
+        """Start a server with the TLS of the node's "client" or "peer" port. Later sessions connect to this server."""
+        self.tls = self.node_tls(self.own, **settings)
+        server = Server({})
         self.servers.append(server)
         server.tls = getattr(self.tls, f"{side}_port")
         HttpRouter({"/version": probes.version}, None, ()).attach(server)
@@ -83,6 +97,7 @@ class Ports:
         await server.start()
 
     def reload(self):
+        """Make the node read its TLS files again, and return what it logs."""
         with capture_logs() as events:
             for port in self.tls.ports:
                 port.reload()
@@ -90,7 +105,8 @@ class Ports:
 
     async def session(self, user=None, version=None, ciphers=None):
         """Return the TLS session if a request is answered, and None otherwise."""
-        user, context = user or self.user, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        user = user or self.user
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(self.ca.file)
         context.load_cert_chain(user.file, user.key_file)
         if version:
@@ -133,6 +149,7 @@ both_sides = pytest.mark.parametrize("side", ["client", "peer"])
     ],
 )
 async def test_versions(ports, side, settings, versions):
+    """A port accepts exactly these `versions`. A list with only suites of TLS 1.3 turns TLS 1.2 off."""
     await ports.serve(side, **settings)
     assert [each for each in (TLS_1_2, TLS_1_3) if await ports.session(version=each)] == versions
 
@@ -149,7 +166,8 @@ async def test_an_allowed_common_name_may_contain_spaces(ports, side):
     await ports.serve(side, **{f"{side}_cert_allowed_cn": "other, etcd user"})
     assert await ports.session(ports.issue("etcd user"))
     assert not await ports.session(ports.issue("stranger"))
-    assert bool(await ports.session(ports.user)) == (side == "peer")  # as released, spaces separate the peers' names
+    # For compatibility, spaces also separate the names of peers, so "etcd user" admits "user" on the peer port.
+    assert bool(await ports.session(ports.user)) == (side == "peer")
 
 
 async def test_an_exact_common_name_does_not_admit_its_words(ports):
@@ -185,6 +203,7 @@ def test_openssl_knows_every_suite():
 
 
 async def test_a_node_dials_with_its_own_settings(ports):
+    """A dialling node enforces its own minimum version and its own revocation list."""
     await ports.serve("peer", tls_max_version="TLS1.2")
     address = f"127.0.0.1:{ports.number}"
     (await ports.node_tls(ports.user).dial_peer(address, 30)).abort("done")
@@ -197,11 +216,14 @@ async def test_a_node_dials_with_its_own_settings(ports):
 
 async def test_an_unexpected_error_is_logged_and_costs_one_attempt(ports, monkeypatch):
     await ports.serve("peer")
-    address, environment = f"127.0.0.1:{ports.number}", Environment.real(ports.node_tls(ports.user))
+    address = f"127.0.0.1:{ports.number}"
+    environment = Environment.real(ports.node_tls(ports.user))
     with monkeypatch.context() as patched, capture_logs() as lines:
+        # Calling None raises a TypeError inside the dial.
         patched.setattr(asyncio.get_running_loop(), "create_connection", None)
         for _ in range(2):
-            with pytest.raises(OSError, match="unexpected TypeError"):  # as for any peer that is unreachable
+            # The caller gets an OSError, as for any peer that is unreachable.
+            with pytest.raises(OSError, match="unexpected TypeError"):
                 await environment.dial_peer(address, 30)
     assert [(line["event"], type(line["exc_info"])) for line in lines] == [("internal_error", TypeError)]
     (await environment.dial_peer(address, 30)).abort("done")
@@ -209,6 +231,7 @@ async def test_an_unexpected_error_is_logged_and_costs_one_attempt(ports, monkey
 
 @both_sides
 async def test_allowed_names(ports, side):
+    """An allowed host name is matched with a certificate's alternative names, and not with its common name."""
     await ports.serve(side, **{f"{side}_cert_allowed_hostname": "a.example.org,192.0.2.1"})
     for host, is_allowed in {
         "A.example.org": True,
@@ -236,11 +259,14 @@ async def test_a_revocation_list_is_used_and_reloaded(ports, side, encoding, ver
     ports.revoke(ports.user, encoding=encoding)
     await ports.serve(side, **{f"{side}_crl_file": ports.crl})
     assert await admitted() == [False, True, True]
-    assert not (await ports.session(users[2], version)).session.has_ticket  # it would hide an intermediate CA
+    # The server issues no session tickets, because a resumed session would not show the intermediate CA.
+    assert not (await ports.session(users[2], version)).session.has_ticket
+    # A new list takes effect although the node's own certificate has become unreadable.
     ports.revoke(intermediate, encoding=encoding)
     ports.own.file.write_text("a bad certificate does not hold the list up")
     ports.reload()
     assert await admitted() == [True, False, True]
+    # A truncated list leaves the previous one in force, and a new node does not start with it.
     ports.crl.write_bytes(ports.crl.read_bytes()[:-40])
     assert "not a complete certificate revocation list" in ports.reload()
     assert await admitted() == [True, False, True]
@@ -257,6 +283,8 @@ async def test_an_expired_certificate_that_nobody_needs_is_only_logged(ports):
 
 
 async def test_a_certificate_is_taken_only_once_it_is_valid(ports, monkeypatch):
+    """While the node's clock is 0.9 days behind, it keeps its old certificate instead of one from half a day ago."""
+
     class Yesterday(datetime):
         @classmethod
         def now(cls, tz=None):

@@ -42,6 +42,7 @@ def config(**settings):
     ],
 )
 def test_settings_that_do_not_fit(settings, field, text):
+    """The error blames the setting `field`, and contains `text`."""
     with pytest.raises(ConfigError, match=text) as refused:
         config(**settings)
     assert refused.value.field == field
@@ -91,4 +92,8 @@ def test_files_that_were_saved_on_windows(tmp_path, encoding):
     ],
 )
 def test_exposure(settings, has_auth, exposure):
+    """`exposure` describes the ports that other machines can reach without protection, and is otherwise empty.
+
+    `has_auth` says that passwords are required. A trusted CA makes the node require client certificates instead.
+    """
     assert config(**settings).exposure(has_auth) == exposure

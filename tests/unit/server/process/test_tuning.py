@@ -27,6 +27,7 @@ class Cycle:
     def __init__(self):
         self.me = self
 
+# A full collection would pause a large heap for too long, unless the heap consists of the index's keys.
 old = weakref.ref(cycle := Cycle())
 gc.collect()
 del cycle
@@ -39,6 +40,7 @@ old = weakref.ref(cycle := Cycle())
 gc.collect()
 del large_heap, cycle
 
+# Freeing most of 64 MB of buffers leaves holes in the heap, which glibc returns to the system only on request.
 buffers = [b"x" * (64 << 10) + bytes([n % 256]) for n in range(1000)]
 buffers = buffers[::50] + buffers[-1:]
 before = psutil.Process().memory_info().rss
@@ -69,4 +71,5 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 def test_copies_of_large_values_reuse_their_pages() -> None:
     done = subprocess.run([sys.executable, "-c", LARGE_VALUES], capture_output=True, timeout=60, check=True)
-    assert int(done.stdout) < 5_000  # new pages for each copy would make 110,000 page faults
+    # New pages for each copy would cause 110,000 page faults.
+    assert int(done.stdout) < 5_000

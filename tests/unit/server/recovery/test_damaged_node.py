@@ -1,4 +1,10 @@
-"""When the cluster lets a damaged node give up its data, in virtual time, and what counts as damage."""
+"""When the cluster lets a damaged node give up its data, and what counts as damage.
+
+A node that cannot open its data calls `confirm`. The node is *spared*, and may start empty, only if a majority of its
+own cluster, not counting itself, confirms that it has every committed write. Otherwise `DataKept` says why not.
+`damage_in(error)` describes the damage that an error proves, or returns "". The fixture `virtual` runs real nodes in
+virtual time.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,10 @@ from tests.support.virtual.cluster import Cluster
 
 
 async def ask(member, **changes):
-    """Kill the member, and let it ask the others."""
+    """Kill the member, let it ask the others, and return the facts with which it would set its data aside.
+
+    `changes` falsify the identity that the member has read from its damaged data.
+    """
     api = member.node.api
     own = DamagedMember(api.cluster_id, api.node_id, member.name, api.history_id)._replace(**changes)
     await member.crash()
@@ -38,7 +47,10 @@ def test_a_damaged_leader_is_spared_once_the_others_have_elected_one(virtual):
         return await ask(virtual.leaders()[0])
 
     facts = virtual.run(scenario())
-    assert (facts["history_checked"], len(facts["members"]), "committed" in facts) == (True, 3, False)
+    assert facts["history_checked"] is True
+    assert len(facts["members"]) == 3
+    # The facts do not claim that the old data has committed writes which the cluster lacks.
+    assert "committed" not in facts
 
 
 @pytest.mark.parametrize(
@@ -75,6 +87,7 @@ def test_a_follower_that_confirms_the_leader_but_lacks_writes_does_not_count(vir
         members = await virtual.start(3)
         leader, behind, damaged = sorted(members, key=lambda member: member not in virtual.leaders())
         step = behind.node.raft.step
+        # This follower ignores Append messages, so only the leader and the damaged member store the put.
         behind.node.raft.step = lambda peer, message, *rest: isinstance(message, Append) or step(peer, message, *rest)
         async with virtual.client(leader) as client:
             await client.put("only on two", "1")
@@ -87,8 +100,14 @@ def test_a_follower_that_confirms_the_leader_but_lacks_writes_does_not_count(vir
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_no_write_is_lost_when_nodes_are_damaged_at_random(seed):
-    """A node that is refused gets its data back, so that the run can go on. One that is spared has lost it for good."""
-    draw, written, spared = random.Random(seed), set(), []
+    """In four rounds, some members are damaged at about the same time, while a client writes.
+
+    A member that is refused gets its data back, so that the run can go on. One that is spared has lost its data for
+    good.
+    """
+    draw = random.Random(seed)
+    written = set()
+    spared = []
 
     async def write(client):
         for number in range(10**9):
@@ -132,7 +151,8 @@ def errors_of(text):
 @pytest.mark.parametrize("name", ["ENOSPC", "EDQUOT", "EMFILE", "ENFILE", "ENOMEM", "EACCES", "EPERM", "EROFS"])
 def test_a_shortage_or_a_permission_is_no_damage(name):
     for error in errors_of(os.strerror(getattr(errno, name))):
-        assert (damage_in(error), "member replace" in str(error)) == ("", False)
+        assert damage_in(error) == ""
+        assert "member replace" not in str(error)
 
 
 def test_a_missing_file_is_damage():
@@ -145,6 +165,7 @@ def test_an_io_error_without_an_unreadable_file_is_no_damage():
 
 def test_a_newer_format_another_directory_and_a_failed_sync_are_no_damage():
     with pytest.raises(StateDamaged) as newer:
+        # The first byte of the header is its format, and 9 is unknown.
         StateHeader.decode(b"\x09")
     errors = newer.value, StoreFormatUnknown(Path(), "", ""), StoreForeign(Path(), "", ""), SyncFailed("EIO")
     assert not any(map(damage_in, errors))

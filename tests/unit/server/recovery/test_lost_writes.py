@@ -1,4 +1,9 @@
-"""Which revisions a preserved directory has and its cluster lacks, and how they are exported and reported."""
+"""Which revisions a preserved directory has and its cluster lacks, and how they are exported and reported.
+
+A node whose data has writes that the cluster has lost sets that data aside in a *preserved* directory, compares it with
+the cluster's state, and raises the alarm LOST_WRITES. `Driver` applies requests to a real state machine in memory. A
+new state has revision 1, so the first write is revision 2.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ from tests.unit.state.driver import Driver, group
 
 
 def after(steps: str) -> StateMachine:
-    """`a1` puts 1 under a, `-a` deletes it, `/` compacts all, and `lease` grants a lease."""
+    """Return the state after these steps: `a1` puts 1 under a, `-a` deletes a, `/` compacts, `lease` grants one."""
     kv = Driver()
     for step in steps.split():
         if step == "/":
@@ -61,6 +66,10 @@ def after(steps: str) -> StateMachine:
     ],
 )
 def test_the_lost_revisions_are_found(preserved: str, cluster: str, expected: tuple[int, int, bool]) -> None:
+    """`expected` is (first lost revision, last lost revision, whether the first one is exact), with 0 for none.
+
+    If a compaction hides where the two histories part, the result starts at the earliest revision that may be lost.
+    """
     loss = compare(after(preserved).reader(), after(cluster).reader())
     assert (loss.first_revision, loss.last_revision, loss.exact) == expected
 
@@ -69,22 +78,27 @@ def test_the_alarm_keeps_each_loss_until_it_is_cleared_and_is_not_raised_twice()
     kv = Driver()
 
     def report(directory: str) -> None:
+        """Let member 7 report the loss in `directory`. A loss is identified by the directory's last component."""
         loss = LostWrites(directory=directory)
         kv.apply(AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=7, alarm=LOST_WRITES, lost_writes=loss))
 
     def listed() -> list[str]:
+        """Return the directories that the alarm lists after a restart."""
         machine = StateMachine(kv.store)
         assert bool(machine.alarms) == bool(machine.lost_writes(7))
         return [loss.directory for loss in machine.lost_writes(7)]
 
     for directory in ("/d/one", "/d/two", "/d/one"):
         report(directory)
-    kv.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=7, alarm=CORRUPT))  # as after a repair
+    # The alarm survives a repair of the member, which clears CORRUPT, and the member's removal.
+    kv.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=7, alarm=CORRUPT))
     gone = group(MemberAttributes(id=7))
     kv.machine.apply(99, 1, [gone._replace(commands=((0, CommandKind.MEMBER_GONE, gone.commands[0][2]),))])
+    # The alarm does not block writes.
     assert kv.apply(PutRequest(key=b"k", value=b"v"))[0].header.revision == 2
     assert listed() == ["/d/one", "/d/two"]
     assert kv.machine.has_had_rollback
+    # A loss that the operator has cleared stays cleared, even if its directory has moved.
     kv.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, all_types=True))
     report("/moved/one")
     assert listed() == []
@@ -95,23 +109,31 @@ def test_the_alarm_keeps_each_loss_until_it_is_cleared_and_is_not_raised_twice()
 async def test_the_alarm_waits_until_every_member_understands_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The node polls the cluster's feature level, and reports its loss only once that reaches ROLLBACK_LEVEL."""
     mark(tmp_path, {"cause": "history", "committed": True})
     save_loss(set_aside(tmp_path)[0], LostWrites(exact=True))
     levels = iter((0, ROLLBACK_LEVEL - 1, ROLLBACK_LEVEL))
 
-    class Node:
-        config, node_id = SimpleNamespace(name="n1", data_dir=tmp_path), 7
+    class FakeReportingNode:
+        config = SimpleNamespace(name="n1", data_dir=tmp_path)
+        node_id = 7
         feature_level = property(lambda _: next(levels))
 
         async def propose(self, *_: object) -> None:
-            assert (list(levels), len(unreported(tmp_path))) == ([], 1)
+            assert list(levels) == [], "the alarm was proposed before the last level was seen"
+            assert len(unreported(tmp_path)) == 1
 
     monkeypatch.setattr(lost_writes, "RETRY_S", 0)
-    await asyncio.wait_for(lost_writes.report_lost_writes(Node()), 30)
+    await asyncio.wait_for(lost_writes.report_lost_writes(FakeReportingNode()), 30)
     assert unreported(tmp_path) == []
 
 
 def test_the_export_leaves_out_leases_and_says_what_was_compacted(tmp_path: Path) -> None:
+    """`raftkv lost-writes` prints the writes of an old data directory as commands, including uncommitted ones.
+
+    `survivor` builds the directory from log entries. The first five write no key and grant lease 5, so the entries 6, 7
+    and 9 are the revisions 2, 3 and 4.
+    """
     entries = [
         *history("n3", 5),
         entry(6, 1, (CommandKind.PUT, PutRequest(key=b"kept", value=b"1"))),
@@ -128,6 +150,7 @@ def test_the_export_leaves_out_leases_and_says_what_was_compacted(tmp_path: Path
         'del -- "kept"',
     ]
     assert "before revision 3" in done.stderr
+    # Once a loss is saved in the directory, the command shows its revisions by default. Type 1 is a deletion.
     save_loss(old, LostWrites(first_revision=4, last_revision=4, exact=True))
     shown = run("lost-writes", old, "-o", "json").stdout
     assert json.loads(shown) == {"type": 1, "kv": {"key": "a2VwdA==", "mod_revision": 4}}
@@ -135,6 +158,8 @@ def test_the_export_leaves_out_leases_and_says_what_was_compacted(tmp_path: Path
 
 @pytest.mark.parametrize(("count", "size", "transactions"), [(128, 1, 1), (129, 1, 2), (3, 600_000, 2)])
 def test_the_script_splits_a_revision_that_is_too_large(count: int, size: int, transactions: int) -> None:
+    """A transaction may have 128 operations and 1.5 MiB. Each ends with the line "END"."""
     events = [Event(kv={"key": b"%d" % number, "value": b"x" * size}) for number in range(count)]
     lines = list(_script(2, events))
-    assert (lines.count("END"), sum(line.startswith("put") for line in lines)) == (transactions, count)
+    assert lines.count("END") == transactions
+    assert sum(line.startswith("put") for line in lines) == count

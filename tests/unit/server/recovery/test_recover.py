@@ -1,4 +1,14 @@
-"""What is left of a lost cluster becomes the first node of a new one: with all entries, and the old files untouched."""
+"""What is left of a lost cluster becomes the first node of a new one, with all entries. The old files stay as they are.
+
+The old cluster had the members n1, n2 and n3 (CLUSTER). `survivor` writes the real data directory of one of them from a
+list of entries, of which `applied` are in its state and `commit` are known to be committed. `cut_at` compacts its log.
+In `history(name, last)`, the entries 1 to 5 publish the member's name, open a session and grant a lease, and include a
+member change (4) and a malformed entry (5). Each later entry puts a key of its own, with its index and 300 zero bytes
+as the value.
+
+`config` describes the new directory, `started` opens a directory as a node does, and `files` maps each path to its hash
+and modification time. `recover` raises the revision by BUMP_MIN, so that no revision is used twice.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +45,7 @@ from tests.unit.storage.stores import cut, flip, newest_log_file, place
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
+    """The directory of n3, with 60 entries, of which 50 are committed and 40 are applied."""
     return survivor(tmp_path / "old", "n3", history("n3", 60), applied=40, commit=50)
 
 
@@ -48,10 +59,12 @@ def expected(entries: Sequence[Entry]) -> StateMachine:
 
 
 def dump_of(data_dir: Path, name: str, members: dict[str, str]) -> list[bytes]:
+    """Check that a node can start consistently on the new directory, and return all records of its state."""
     with started(data_dir, name, members) as storage:
         hard_state, conf = storage.log.initial_state()
         machine = storage.machine
-        assert (hard_state.term, hard_state.commit) == (machine.applied_term, machine.applied_index)
+        assert hard_state.term == machine.applied_term
+        assert hard_state.commit == machine.applied_index
         assert storage.log.last_index() == machine.applied_index
         assert conf == founding_conf(members, TOKEN)
         assert storage.repaired == []
@@ -66,9 +79,19 @@ def test_all_entries_are_there_and_the_old_directory_is_as_it_was(tmp_path: Path
     machine = expected(history("n3", 60))
     assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(machine.dump())
     found = told.old_cluster
-    assert (found.name, found.keys, found.last_index, found.last_term) == ("n3", 55, 60, 1)
-    assert (found.uncommitted, found.leases, found.sessions, found.alarms) == (10, 1, 1, 0)
-    assert (found.cluster_size, found.has_majority, found.others, found.damage, found.notes) == (3, False, [], [], [])
+    assert found.name == "n3"
+    assert found.keys == 55
+    assert found.last_index == 60
+    assert found.last_term == 1
+    assert found.uncommitted == 10
+    assert found.leases == 1
+    assert found.sessions == 1
+    assert found.alarms == 0
+    assert found.cluster_size == 3
+    assert found.has_majority is False
+    assert found.others == []
+    assert found.damage == []
+    assert found.notes == []
     newest = max(mtime for path, (_, mtime) in before.items() if path.suffix in (".log", ".watermark"))
     assert found.last_written_at == pytest.approx(newest / 1e9)
     assert told.restored.revision == found.revision + BUMP_MIN == machine.revision
@@ -100,14 +123,16 @@ def test_a_compacted_log_is_applied_on_top_of_its_state(tmp_path: Path) -> None:
 
 
 def test_the_furthest_is_taken_by_term_before_index(tmp_path: Path) -> None:
-    """Its entries come from a later leader, which had everything committed before. The longer log may never have been
-    committed."""
+    """As in an election, the log with the latest term wins over a longer one, and the index breaks a tie."""
     long = survivor(tmp_path / "n1", "n1", history("n1", 60), applied=10, commit=10)
     later = survivor(tmp_path / "n2", "n2", [*history("n2", 20), put(21, 2)], applied=10, commit=10)
     longer = survivor(tmp_path / "n3", "n3", [*history("n3", 20), put(21, 2), put(22, 2)], applied=10, commit=10)
     for number, order in enumerate(([long, later, longer], [longer, long, later])):
         found = recover(order, config(tmp_path / f"new-{number}")).old_cluster
-        assert (found.path, found.name, found.last_index, found.last_term) == (longer, "n3", 22, 2)
+        assert found.path == longer
+        assert found.name == "n3"
+        assert found.last_index == 22
+        assert found.last_term == 2
         assert {(other.name, other.last_term, other.last_index) for other in found.others} == {
             ("n1", 1, 60),
             ("n2", 2, 21),
@@ -115,10 +140,11 @@ def test_the_furthest_is_taken_by_term_before_index(tmp_path: Path) -> None:
 
 
 def refused(directories: Sequence[Path], wanted: RecoverConfig) -> str:
-    """The error text. Nothing may be left behind or changed."""
+    """Assert that `recover` fails without changing or leaving any file, and return the text of its error."""
     around = wanted.data_dir.parent
     before = files(around)
-    before.pop(around)  # its time: something was made in it and taken away
+    # The parent's modification time changes, because a temporary directory was created and removed in it.
+    before.pop(around)
     with pytest.raises(RestoreFailed) as caught:
         recover(directories, wanted)
     after = files(around)
@@ -200,6 +226,7 @@ def test_too_little_space_is_said_before_anything_is_copied(
 ) -> None:
     usage = shutil.disk_usage(tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=5_000_000))
+    # The command wants the size of the small old files plus a margin of 64 MiB.
     assert "5 MB are free on this disk, but 67 MB are needed; choose a --data-dir" in refused(
         [old], config(tmp_path / "new")
     )
@@ -208,7 +235,7 @@ def test_too_little_space_is_said_before_anything_is_copied(
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [10, 3_000, 20_000])
 def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path, old: Path, limit: int) -> None:
-    """Real writes fail, of copies and of LevelDB. That must not look like damage of the old files."""
+    """A limit on the size of files makes real writes fail. That must not look like damage to the old files."""
     script = """
 import resource, sys
 from pathlib import Path
@@ -231,6 +258,8 @@ except RestoreFailed as error:
 def test_nothing_is_left_of_what_was_interrupted(
     tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
+    """Ctrl-C arrives while entries are replayed, while the new log is created, or during the final sync."""
+
     def interrupt(*_: object, **__: object) -> NoReturn:
         raise KeyboardInterrupt
 
@@ -245,17 +274,20 @@ def test_nothing_is_left_of_what_was_interrupted(
 
 
 def lost_end(old: Path) -> None:
+    """Cut 3000 bytes, which is seven entries, off the end of the log."""
     cut(newest_log_file(old / "log"), 3000)
 
 
 def no_watermark(old: Path) -> None:
+    """Delete the file that records how far the log has been written."""
     (old / "log.watermark").unlink()
 
 
 @pytest.mark.parametrize(
     ("damage", "fault", "last"),
     [
-        (newest_entry, "checksum mismatch", 40),  # the log is refused as a whole: the state alone
+        # This flips a bit in entry 30. The whole log is then unusable, which leaves the state with its 40 entries.
+        (newest_entry, "checksum mismatch", 40),
         (lost_end, "the newest part of the log is lost", 53),
         (no_watermark, "cannot be verified as complete", 60),
     ],
@@ -263,6 +295,7 @@ def no_watermark(old: Path) -> None:
 def test_damage_is_refused_with_what_is_left_and_salvage_goes_on_with_that(
     tmp_path: Path, old: Path, damage: Callable[[Path], None], fault: str, last: int
 ) -> None:
+    """`fault` is part of the error's text, and `last` is the last entry that can still be recovered."""
     damage(old)
     text = refused([old], config(tmp_path / "new", name="n3"))
     assert text.startswith(f"{old}/log")
@@ -277,6 +310,7 @@ def test_damage_is_refused_with_what_is_left_and_salvage_goes_on_with_that(
 
 
 def test_without_a_log_it_asks_for_the_name(tmp_path: Path, old: Path) -> None:
+    # The node's name is stored in its log, which this damages.
     newest_entry(old)
     with pytest.raises(ConfigError, match=r"name: is required because .* the members were: n3"):
         recover([old], config(tmp_path / "new", salvage=True))
@@ -287,7 +321,7 @@ def test_without_a_log_it_asks_for_the_name(tmp_path: Path, old: Path) -> None:
 
 @pytest.mark.parametrize("damage", [newest_entry, lost_end, no_watermark])
 def test_a_damaged_log_cannot_be_compared(tmp_path: Path, old: Path, damage: Callable[[Path], None]) -> None:
-    """The other logs may lack the same entries."""
+    """A damaged log is not simply passed over, because it may have had entries that the other logs lack."""
     other = survivor(tmp_path / "n1", "n1", history("n1", 20), applied=10, commit=10)
     damage(old)
     for order in ([old, other], [other, old]):
@@ -297,11 +331,13 @@ def test_a_damaged_log_cannot_be_compared(tmp_path: Path, old: Path, damage: Cal
 
 
 def damaged_state(old: Path) -> None:
+    """Flip a bit in the value of entry 30, in the write-ahead log of the state's database."""
     file = newest_log_file(old / "state-1")
     flip(file, place(file, b"30" + bytes(300)) + 100)
 
 
 def missing_table(old: Path) -> None:
+    """Delete the file through which LevelDB finds the state's tables."""
     (old / "state-1" / "CURRENT").unlink()
 
 
@@ -322,7 +358,7 @@ def test_a_damaged_state_is_made_anew_from_a_log_that_has_everything(
 
 
 def test_a_torn_end_of_the_state_is_replayed(tmp_path: Path, old: Path) -> None:
-    """A power failure does that, and the log has what is missing."""
+    """A power failure can damage the end of the state's write-ahead log. The Raft log has the missing entries."""
     damaged_state(old)
     told = recover([old], config(tmp_path / "new"))
     assert told.old_cluster.last_index == 60
@@ -367,12 +403,18 @@ def test_a_log_of_another_format_is_named(tmp_path: Path, old: Path) -> None:
 
 
 def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> None:
-    """Otherwise acknowledged writes may exist only on other nodes."""
-    entries, records = history("n1", 20), []
-    one, two, changed = (
-        survivor(tmp_path / name, name, entries, applied=applied, commit=10)
-        for name, applied in (("n1", 10), ("n2", 10), ("n3", 3))  # n3 does not know yet what 4 has changed
-    )
+    """`has_majority` promises that the result has every acknowledged write.
+
+    That takes the directories of two different members, which know the current membership, and which are the very
+    directories (*stores*) that the cluster has on record.
+    """
+    entries = history("n1", 20)
+    records = []
+    one = survivor(tmp_path / "n1", "n1", entries, applied=10, commit=10)
+    two = survivor(tmp_path / "n2", "n2", entries, applied=10, commit=10)
+    # n3 has not applied the member change in entry 4, so it does not know the current membership.
+    changed = survivor(tmp_path / "n3", "n3", entries, applied=3, commit=10)
+    # Put the three stores on record in each state.
     for name in CLUSTER:
         with started(tmp_path / name, name) as storage:
             records.append(StoreRecord(storage.identity.node_id, storage.store.id, 10))
@@ -380,6 +422,7 @@ def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> No
     for name in CLUSTER:
         with started(tmp_path / name, name) as storage:
             assert not list(storage.apply([], conf, must_pause=bool))
+    # A copy of n2's directory and a new, empty directory of n2 are other stores.
     copy = shutil.copytree(two, tmp_path / "copy")
     with started(emptied := tmp_path / "emptied", "n2"):
         pass
@@ -388,12 +431,14 @@ def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> No
         found = recover(given, config(tmp_path / f"new-{number}", **n3)).old_cluster
         assert found.has_majority == (given == [one, two])
         assert found.not_on_record == [path for path in given if path in (copy, emptied)]
+    # Data that a node has set aside spoils the promise, unless it is known to have no committed writes.
     for name, facts in (("a", '{"committed": false}'), ("b", '{"committed": true}'), ("c", "damaged")):
         (two / f"preserved-{name}").mkdir()
         (two / f"preserved-{name}" / "differs").write_text(facts)
         (two / f"preserved-{name}" / "reported").touch()
     found = recover([one, two], config(tmp_path / "new", **n3)).old_cluster
-    assert (found.has_majority, found.preserved) == (False, [two / "preserved-b", two / "preserved-c"])
+    assert found.has_majority is False
+    assert found.preserved == [two / "preserved-b", two / "preserved-c"]
 
 
 @pytest.mark.parametrize(

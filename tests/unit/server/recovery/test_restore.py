@@ -1,4 +1,8 @@
-"""What `snapshot restore` makes is what a node of the new cluster starts with."""
+"""What `snapshot restore` makes is what a node of the new cluster starts with.
+
+`write_backup` saves a state as a backup file. A restore raises the revision, the index and the term by a *bump*, which
+is BUMP_MIN by default, so that the new cluster reuses none of the old cluster's numbers.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ def entry(*requests: tuple[CommandKind, Any]) -> list[Group]:
 
 @pytest.fixture
 def machine() -> StateMachine:
-    """A backup of an old cluster, which had other members."""
+    """The state of an old cluster, whose only member was n7. It has applied 103 entries, and has 60 keys."""
     made = StateMachine(MemoryStore())
     made.apply(1, 1, [])
     made.apply(2, 1, entry((CommandKind.MEMBER_ATTR, MemberAttributes(id=7, name="n7", peer_urls=["http://old:1"]))))
@@ -60,7 +64,7 @@ def config(tmp_path: Path, name: str = "n1", **settings: Any) -> RestoreConfig:
 
 @contextmanager
 def started(tmp_path: Path, name: str, **settings: Any) -> Iterator[NodeStorage]:
-    """As `raftkv node` opens it."""
+    """Open the restored directory as `raftkv node` does."""
     node = NodeConfig(
         name=name, data_dir=tmp_path / name, listen_peer=CLUSTER[name], initial_cluster=CLUSTER, **settings
     )
@@ -71,11 +75,14 @@ def started(tmp_path: Path, name: str, **settings: Any) -> Iterator[NodeStorage]
 def test_all_nodes_begin_alike(tmp_path: Path, file: Path, machine: StateMachine) -> None:
     told = [restore(file, config(tmp_path, name)) for name in CLUSTER]
     assert len({each.node_id for each in told}) == 3
-    dumps, hashes, conf = [], set(), founding_conf(CLUSTER, TOKEN)
+    dumps = []
+    hashes = set()
+    conf = founding_conf(CLUSTER, TOKEN)
     for name, made in zip(CLUSTER, told, strict=True):
         with started(tmp_path, name) as storage:
             own = storage.machine
-            assert (storage.identity.cluster_id, storage.identity.node_id) == (made.cluster_id, made.node_id)
+            assert storage.identity.cluster_id == made.cluster_id
+            assert storage.identity.node_id == made.node_id
             assert storage.log.initial_state() == (HardState(own.applied_term, 0, own.applied_index), conf)
             assert {tuple(each) for each in storage.peer_addresses(conf).values()} == {
                 (each,) for each in CLUSTER.values()
@@ -92,6 +99,7 @@ def test_all_nodes_begin_alike(tmp_path: Path, file: Path, machine: StateMachine
 
 def test_a_restored_node_starts_again_and_again(tmp_path: Path, file: Path) -> None:
     restore(file, config(tmp_path))
+    # The restore itself was the first to open the log.
     for boots in (2, 3, 4):
         with started(tmp_path, "n1") as storage:
             assert storage.log.boot_count == boots
@@ -126,6 +134,7 @@ def test_wrong_settings_are_named(tmp_path: Path, settings: dict[str, Any], fiel
 
 
 def nothing_was_made(tmp_path: Path, file: Path) -> str:
+    """Assert that the restore fails and leaves no file, and return the text of its error."""
     with pytest.raises(RestoreFailed) as caught:
         restore(file, config(tmp_path))
     assert list(tmp_path.iterdir()) == [file]
@@ -142,7 +151,7 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, file: Path) -> None:
 
 
 def test_a_backup_that_says_what_it_is_not_is_refused(tmp_path: Path, machine: StateMachine) -> None:
-    """S1: otherwise entries would be applied to it from a wrong index on."""
+    """The backup's index must be that of its state, or entries would be applied from the wrong index on (rule S1)."""
     file = backup_of(machine, tmp_path / "backup", machine.applied_index + 1)
     assert "at index 104, but its state is at 103" in nothing_was_made(tmp_path, file)
 
@@ -156,6 +165,7 @@ def test_a_backup_without_a_state_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("other", [STATE_FORMAT - 1, ROLLBACK_FORMAT + 1])
 def test_a_state_of_another_format_is_refused(tmp_path: Path, machine: StateMachine, other: int) -> None:
+    """The first byte of the state's header is its format. The known ones are STATE_FORMAT to ROLLBACK_FORMAT."""
     stored = machine.store.get(STATE_KEY)
     assert stored is not None
     machine.store.write([(STATE_KEY, bytes((other,)) + stored[1:])], ())
@@ -163,6 +173,7 @@ def test_a_state_of_another_format_is_refused(tmp_path: Path, machine: StateMach
 
 
 def test_numbers_that_would_run_out_are_refused(tmp_path: Path, machine: StateMachine) -> None:
+    """The index of this backup is too high to add the bump to it."""
     machine.apply(1 << 43, 2, [])
     assert "too high" in nothing_was_made(tmp_path, backup_of(machine, tmp_path / "backup"))
 
@@ -175,4 +186,7 @@ def test_a_directory_in_use_is_refused(tmp_path: Path, file: Path) -> None:
 
 def test_what_a_backup_holds(file: Path, machine: StateMachine) -> None:
     content = file.read_bytes()
-    assert inspect(file) == BackupStatus(int.from_bytes(content[-32:-28], "big"), machine.revision, 60, len(content))
+    # The hash is the start of the SHA-256 with which the file ends.
+    expected_hash = int.from_bytes(content[-32:-28], "big")
+    keys = 60
+    assert inspect(file) == BackupStatus(expected_hash, machine.revision, keys, len(content))

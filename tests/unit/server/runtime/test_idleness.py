@@ -1,4 +1,9 @@
-"""When a node counts as idle, and how many ticks it may sleep through."""
+"""When a node counts as idle, and how many ticks it may sleep through.
+
+`Cluster` holds three real Raft cores, and `tick` advances them all and delivers their messages. `ticks_to_sleep` is 1
+for a node that must stay awake. A node is idle after IDLE_AFTER_TICKS without work. An idle follower allows a heartbeat
+to be HEARTBEAT_SLACK_TICKS late, and no node sleeps longer than SLEEP_TICKS_MAX.
+"""
 
 from __future__ import annotations
 
@@ -51,13 +56,17 @@ def test_rare_heartbeats_do_not_delay_periodic_work(node_id: int) -> None:
 @pytest.mark.parametrize(
     ("kinds", "ticks"),
     [
-        (None, IDLE_AFTER_TICKS),  # a request without an entry
+        (None, IDLE_AFTER_TICKS),
         ([], IDLE_AFTER_TICKS),
         ([CommandKind.LEASE_CHECKPOINT, CommandKind.PUT], IDLE_AFTER_TICKS),
         ([CommandKind.LEASE_CHECKPOINT], SETTLE_TICKS),
     ],
 )
 def test_work_keeps_a_node_awake_for_a_while(node_id: int, kinds: list[CommandKind] | None, ticks: int) -> None:
+    """`kinds` are the commands of an applied entry, and None stands for a request that needs no entry.
+
+    Nobody waits for a lease checkpoint, so an entry with nothing else keeps the node awake only for SETTLE_TICKS.
+    """
     cluster, idleness = idle_cluster(node_id)
     if kinds is None:
         idleness.mark_busy()
@@ -90,5 +99,6 @@ def test_a_leader_stays_awake_during_a_transfer() -> None:
 
 
 def test_a_follower_wakes_up_before_a_short_election_timeout() -> None:
+    """With a heartbeat at every tick, the follower learns a short timeout, and must not sleep through it."""
     cluster, idleness = idle_cluster(FOLLOWER, heartbeat_ticks=1)
     assert idleness.ticks_to_sleep() < cluster[FOLLOWER].raft.learned_timeout.ticks

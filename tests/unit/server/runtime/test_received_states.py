@@ -1,4 +1,8 @@
-"""Which state directories a node keeps when it receives several snapshots. Real nodes run in virtual time."""
+"""Which state directories a node keeps when it receives several snapshots.
+
+Real nodes run in virtual time, with their storage in memory. The tests skip the transfer: `add_state` creates the
+directory of a received snapshot, and `on_snapshot` announces it to the node.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +17,31 @@ Snapshot = tuple[SnapshotMeta, list[tuple[bytes, bytes]]]
 
 
 @pytest.fixture
-def cluster(tmp_path, monkeypatch):
+def virtual_cluster(tmp_path, monkeypatch):
+    """A cluster without running nodes, whose relative data directories exist on the real disk."""
     monkeypatch.chdir(tmp_path)
     for name in ("n1", "n2", "n3"):
         (tmp_path / name).mkdir()
-    with Cluster() as cluster:
-        yield cluster
+    with Cluster() as virtual_cluster:
+        yield virtual_cluster
 
 
-async def snapshot_with(cluster: Cluster, leader: Member, value: str) -> Snapshot:
-    async with cluster.client(leader) as client:
+async def snapshot_with(virtual_cluster: Cluster, leader: Member, value: str) -> Snapshot:
+    """Put `value`, and return a snapshot of the leader's state."""
+    async with virtual_cluster.client(leader) as client:
         await client.put("key", value)
-    raft, machine = leader.node.raft, leader.node.api.machine
+    raft = leader.node.raft
+    machine = leader.node.api.machine
     meta = SnapshotMeta(machine.applied_index, raft.term, raft.conf)
     return meta, list(machine.view().iterate(b"", None))
 
 
-async def node_that_has_missed_snapshots(cluster: Cluster) -> tuple[Member, Member, int, dict[str, Snapshot]]:
+async def node_that_has_missed_snapshots(virtual_cluster: Cluster) -> tuple[Member, Member, int, dict[str, Snapshot]]:
     """Return the only running node, the stopped leader with its ID, and the snapshots "old" and "new"."""
-    members = await cluster.start(3)
-    leader, other, late = sorted(members, key=lambda member: member not in cluster.leaders())
+    members = await virtual_cluster.start(3)
+    leader, other, late = sorted(members, key=lambda member: member not in virtual_cluster.leaders())
     await late.crash()
-    snapshots = {value: await snapshot_with(cluster, leader, value) for value in ("old", "new")}
+    snapshots = {value: await snapshot_with(virtual_cluster, leader, value) for value in ("old", "new")}
     sender = leader.node.raft.node_id
     await leader.crash()
     await other.crash()
@@ -65,26 +72,28 @@ async def receive(member: Member, sender: int, snapshots: list[Snapshot], pause_
         pytest.param(("new", "old"), 1, 0, id="an older one after the installation"),
     ],
 )
-def test_only_the_state_that_is_installed_is_kept(cluster, values, pause_s, kept):
+def test_only_the_state_that_is_installed_is_kept(virtual_cluster, values, pause_s, kept):
+    """Two snapshots arrive `pause_s` apart. Only the directory at position `kept` is installed and remains."""
+
     async def story():
-        late, leader, sender, snapshots = await node_that_has_missed_snapshots(cluster)
+        late, leader, sender, snapshots = await node_that_has_missed_snapshots(virtual_cluster)
         names = await late.call(receive(late, sender, [snapshots[value] for value in values], pause_s))
         storage = late.node.storage
         assert [name for name in names if name in storage.states] == [names[kept]]
         assert storage.log.state_name == names[kept]
         assert storage.machine.applied_index == snapshots[values[kept]][0].index
         leader.start()
-        async with cluster.client(late) as client:
+        async with virtual_cluster.client(late) as client:
             assert (await client.get("key")).text == "new"
 
-    cluster.run(story())
+    virtual_cluster.run(story())
 
 
-def test_each_of_two_overlapping_installations_opens_its_own_state(cluster, monkeypatch):
+def test_each_of_two_overlapping_installations_opens_its_own_state(virtual_cluster, monkeypatch):
     """Opening the newer state twice would stop a real node, because LevelDB locks it."""
 
     async def story():
-        late, _, sender, snapshots = await node_that_has_missed_snapshots(cluster)
+        late, _, sender, snapshots = await node_that_has_missed_snapshots(virtual_cluster)
         storage = late.node.storage
         opened = []
         switch_state = storage.switch_state
@@ -95,9 +104,10 @@ def test_each_of_two_overlapping_installations_opens_its_own_state(cluster, monk
             return machine
 
         monkeypatch.setattr(storage, "switch_state", switch_and_note)
+        # Work in threads now takes up to 0.5 s, so the second snapshot arrives during the first installation.
         late.loop.thread_s = 0.5
         await late.call(receive(late, sender, list(snapshots.values()), pause_s=0.001))
         await asyncio.sleep(5)
         assert opened == [meta.index for meta, _ in snapshots.values()]
 
-    cluster.run(story())
+    virtual_cluster.run(story())

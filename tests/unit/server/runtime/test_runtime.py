@@ -1,6 +1,7 @@
-"""When a node applies: behind what others wait for, and never behind a disk that does not come back.
+"""When the runtime applies entries and answers callers, and other duties of its main loop.
 
-A cluster of one, with its real disk; `log_writer.run` holds the disk's thread up.
+The node is a real cluster of one with a real disk. A committed entry must be applied even while the write of a later
+entry hangs.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from raftkv.storage.errors import StoreDamaged
 
 
 class Held:
-    """The disk's thread, held up between two writes."""
+    """Blocks the thread that writes the log, after the writes that are already queued."""
 
     def __init__(self, node: Node) -> None:
         self._go = threading.Event()
@@ -81,7 +82,7 @@ def submit(node: Node, key: bytes) -> asyncio.Future[object]:
 
 
 def slip_in(node: Node, key: bytes) -> asyncio.Future[object]:
-    """As `submit`, but the node does not know that anybody waits: as commands of other nodes come."""
+    """Propose a put as if another node had forwarded it, so that this node knows of no waiting caller."""
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     node.replica.propose(CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString(), future)
     node.runtime.on_messages(PeerCaller(node.api.node_id, Greeting()), [])
@@ -93,7 +94,7 @@ async def put(node: Node, key: bytes) -> object:
 
 
 async def applied(node: Node, index: int) -> None:
-    """Wait until so much is applied."""
+    """Wait until the node has applied `index`."""
     seen = asyncio.Event()
     node.api.on_applied = seen.set
     async with asyncio.timeout(10):
@@ -105,7 +106,8 @@ async def applied(node: Node, index: int) -> None:
 async def test_a_caller_has_its_answer_while_a_later_write_is_under_way(node: Node, disk: Held) -> None:
     before = node.api.machine.applied_index
     one = submit(node, b"a")
-    await asyncio.sleep(0)  # it is in an entry of its own, on its way to the disk
+    # The first put gets an entry of its own, which goes to the disk before the thread is blocked.
+    await asyncio.sleep(0)
     disk.hold()
     two = submit(node, b"b")
     async with asyncio.timeout(10):
@@ -141,12 +143,14 @@ async def test_results_come_in_the_order_of_the_log(node: Node) -> None:
 
 
 async def test_a_state_is_after_a_mark_when_something_was_appended_and_applied_since(node: Node, disk: Held) -> None:
+    """A mark is the end of the leader's log. Applying a later entry proves that the node still led after the mark."""
     mark = node.consensus.mark_log_end()
     assert not node.consensus.has_applied_past(mark)
     disk.hold()
     one = submit(node, b"a")
     await asyncio.sleep(0)
-    late = node.consensus.mark_log_end()  # the entry of `a` was appended before
+    # The entry of "a" is in the log already, so it is not after this mark.
+    late = node.consensus.mark_log_end()
     assert not node.consensus.has_applied_past(mark)
     disk.release()
     async with asyncio.timeout(10):
@@ -159,17 +163,19 @@ async def test_a_mark_proves_nothing_without_leadership_or_in_another_term(node:
     mark = node.consensus.mark_log_end()
     await put(node, b"a")
     assert not node.consensus.has_applied_past(mark._replace(term=mark.term + 1))
+    # A node that does not lead makes marks with the term 0.
     assert not node.consensus.has_applied_past(mark._replace(term=0))
     node.raft.become_follower(mark.term, 0, "the test says so")
     assert node.consensus.mark_log_end().term == 0
 
 
 async def test_a_malformed_address_of_a_peer_is_not_dialled(node: Node) -> None:
-    """Older versions stored such URLs. The attempt to dial one ended the node, after each start again."""
+    """Older versions could store a malformed URL, and dialling it would end the node at every start."""
     attributes = MemberAttributes(id=node.api.node_id, peer_urls=["http://127.0.0.1:2380?", "http://127.0.0.1:2381"])
     await node.consensus.propose(CommandKind.MEMBER_ATTR, attributes.SerializeToString(), None)
     assert "127.0.0.1:2381" in node.storage.peer_addresses(node.api.conf)[node.api.node_id]
     assert "127.0.0.1:2380?" not in node.storage.peer_addresses(node.api.conf)[node.api.node_id]
+    # The address in a peer's greeting is checked too.
     caller = PeerCaller(7, Greeting(address="127.0.0.1:2380#"))
     node.admission_check.callers[caller] = None
     node.peer_events.on_greeted(caller)
@@ -179,10 +185,13 @@ async def test_a_malformed_address_of_a_peer_is_not_dialled(node: Node) -> None:
 async def test_a_request_that_wakes_the_clock_does_not_pass_its_context_to_later_ticks(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A timer inherits the context of the code that sets it, so every later tick could carry a request's context."""
     request_name = contextvars.ContextVar("request_name", default="")
     names_at_ticks: asyncio.Queue[str] = asyncio.Queue()
-    await asyncio.sleep(0)  # let a scheduled turn finish
+    # Let a scheduled turn finish.
+    await asyncio.sleep(0)
     monkeypatch.setattr(node.runtime._ticker, "_tick", lambda _: names_at_ticks.put_nowait(request_name.get()))
+    # Put the ticker to sleep for five ticks. The request then wakes it, which sets a new timer.
     node.runtime._ticker._set_timer(5)
     request_name.set("transfer")
     with pytest.raises(InvalidTransferee):
@@ -193,10 +202,14 @@ async def test_a_request_that_wakes_the_clock_does_not_pass_its_context_to_later
 async def test_a_leader_sends_heartbeats_while_clients_keep_its_timers_from_running(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The server calls `send_overdue_heartbeat` before it reads from a client. That sends one round per interval."""
     raft = node.raft
-    raft.config = replace(raft.config, quiet_heartbeats=False)  # so that the token counts the heartbeats
+    # With quiet heartbeats off, the token counts the rounds of heartbeats.
+    raft.config = replace(raft.config, quiet_heartbeats=False)
     node.runtime._ticker.stop()
-    first_round, tick, now = raft.heartbeat_token, raft.now, time.monotonic() + 1
+    first_round = raft.heartbeat_token
+    tick = raft.now
+    now = time.monotonic() + 1
     with monkeypatch.context() as patch:
         patch.setattr(node.runtime, "_clock", lambda: now)
         for round_count in (1, 2):
@@ -208,7 +221,7 @@ async def test_a_leader_sends_heartbeats_while_clients_keep_its_timers_from_runn
 
 
 async def test_the_state_records_the_members_that_raft_has_at_the_applied_index(node: Node) -> None:
-    """Rule C4, and the check of it that a node makes when it starts."""
+    """The stored membership follows a member change (rule C4), and the check at a node's start rejects any other."""
     before = node.api.conf
     async with asyncio.timeout(10):
         await node.api.members.change_conf(ConfChange(((ConfChangeKind.ADD_LEARNER, 7),)), None)

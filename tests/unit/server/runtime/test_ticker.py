@@ -1,4 +1,9 @@
-"""The clock of a node, on a loop whose time the test moves."""
+"""The clock of a node, on a loop whose time the test moves.
+
+`Ticker` calls back with the number of ticks that have passed. After a stall, it first waits DELAY_AFTER_STALL_S, so
+that sockets are read, and then delivers at most TICKS_AT_ONCE_MAX (5) ticks. `sleep(n)` makes the next n ticks arrive
+together. `wake` ends a sleep, and returns the ticks slept so far, at most n - 1, instead of delivering them.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ class FakeLoop:
         self.timer = None
 
     def move(self, to: float) -> None:
-        """Time passes while nothing runs; then what is due does."""
+        """Let time pass while nothing runs, and then run the timer if it is due."""
         self.now = to
         if self.timer is not None and self.timer[0] <= to:
             _, call = self.timer
@@ -37,6 +42,7 @@ class FakeLoop:
 
 
 def begun() -> tuple[FakeLoop, Ticker, list[int]]:
+    """Start a ticker at time 100 that ticks every 0.5 s. The returned list receives the count of each callback."""
     ticks: list[int] = []
     loop = FakeLoop()
     ticker = Ticker(cast(asyncio.AbstractEventLoop, cast(Any, loop)), 0.5, ticks.append, Histogram())
@@ -48,7 +54,8 @@ def test_ticks_come_at_their_times_and_do_not_drift() -> None:
     loop, _, ticks = begun()
     loop.move(100.25)
     assert ticks == []
-    loop.move(100.6)  # a little late
+    # The timer fires a little late.
+    loop.move(100.6)
     assert ticks == [1]
     assert loop.timer is not None
     assert loop.timer[0] == 101.0
@@ -73,6 +80,7 @@ def test_a_loop_that_is_always_late_has_its_ticks_all_the_same() -> None:
     loop, _, ticks = begun()
     for round_ in range(1, 11):
         loop.move(100.0 + 1.2 * round_)
+    # These 12 s have 24 ticks. A ticker that postponed them at every late wake-up would deliver none.
     assert sum(ticks) > 15
 
 
@@ -101,7 +109,8 @@ def test_waking_early_neither_loses_nor_repeats_a_tick() -> None:
     assert ticker.wake() == 0
     ticker.sleep(7)
     loop.move(101.7)
-    assert (ticker.wake(), ticker.wake()) == (3, 0)
+    assert ticker.wake() == 3
+    assert ticker.wake() == 0
     loop.move(102.0)
     assert ticks == [1]
 
@@ -128,7 +137,8 @@ def test_a_stopped_clock_is_not_restarted_by_sleeping_or_waking() -> None:
 def test_messages_that_are_read_first_after_a_stall_do_not_bring_back_its_ticks() -> None:
     loop, ticker, ticks = begun()
     ticker.sleep(7)
-    loop.now = 200.0  # the loop reads a heartbeat before it runs the overdue timer
+    # The loop reads a heartbeat, which wakes the ticker, before it runs the overdue timer.
+    loop.now = 200.0
     assert ticker.wake() == 6
     ticker.sleep(7)
     loop.move(200.0)

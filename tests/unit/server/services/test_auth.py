@@ -1,4 +1,8 @@
-"""Auth over the wire: the answers of a cluster without users and roles."""
+"""Auth over the wire: the answers of a cluster without users and roles.
+
+`served` is one real, empty node (revision 1) with a grpcio channel. `three` is a cluster in virtual time, of which
+`lose_leader` freezes two nodes and returns the third. `failure` returns the error of a call.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +32,10 @@ async def ask(served: Served, name: str, request: Any, package: str = "etcdserve
 @pytest.mark.parametrize("package", ["etcdserverpb", "raftkv.v1"])
 async def test_auth_is_off_and_there_are_no_users(served: Served, package: str) -> None:
     status = await ask(served, "AuthStatus", pb.AuthStatusRequest(), package)
-    assert (status.enabled, status.authRevision) == (False, 1)
-    assert (status.header.member_id, status.header.revision) == (served.node.node_id, 1)
+    assert status.enabled is False
+    assert status.authRevision == 1
+    assert status.header.member_id == served.node.node_id
+    assert status.header.revision == 1
     assert list((await ask(served, "UserList", pb.AuthUserListRequest(), package)).users) == []
     assert list((await ask(served, "RoleList", pb.AuthRoleListRequest(), package)).roles) == []
     assert (await ask(served, "AuthDisable", pb.AuthDisableRequest(), package)).header.revision == 1

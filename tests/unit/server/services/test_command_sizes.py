@@ -1,4 +1,12 @@
-"""No request makes a node propose a command above the limit on requests."""
+"""No request makes a node propose a command above the limit on requests.
+
+The node builds some commands itself, such as the transaction that joins a lock's queue, and those repeat the client's
+lock name several times. The SDK's LeaseGrant can also join a lock's queue, if the lock's name and value fit
+IN_GRANT_BYTES_MAX. Its response then has a `fence`, or else the transaction's result in `joined`.
+
+`served` is one real node. `proposed` lists the (kind, payload) of the commands in its log, and `hold` stops its work
+until `release`. `grant` grants a lease with the given ID, and `keys` lists the keys with a prefix.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +37,7 @@ def largest_command(served: Served) -> int:
 
 
 async def on_stream(served: Served, method: Any, payload: bytes) -> bytes:
+    """Make one call on the SDK's session stream, and return the payload of its response."""
     call = served.channel.stream_stream("/raftkv.v1.Session/Stream")()
     try:
         await call.write(
@@ -54,7 +63,9 @@ async def grant_with_lock(served: Served, name: bytes, value: bytes = b"") -> le
 )
 async def test_a_grant_with_a_long_lock_grants_only_the_lease(served: Served, name: bytes, value: bytes) -> None:
     response = await grant_with_lock(served, name, value)
-    assert (response.ID, response.fence, response.joined) == (7, 0, b"")
+    assert response.ID == 7
+    assert response.fence == 0
+    assert response.joined == b""
     assert [kind for kind, _ in served.proposed] == [CommandKind.LEASE_GRANT]
     assert largest_command(served) < 100
 
@@ -67,19 +78,27 @@ async def test_the_longest_lock_in_a_grant_counts_as_in_flight(served: Served) -
     counted = inflight.bytes
     served.release()
     assert (await granting).fence
+    # The command was counted in full, and is at most about eleven times as large as the name of 4 KiB.
     assert largest_command(served) <= min(counted, 45 << 10)
-    assert (inflight.requests, inflight.bytes) == (0, 0)
+    assert inflight.requests == 0
+    assert inflight.bytes == 0
 
 
 async def test_a_lock_without_room_among_the_requests_in_flight_is_left_out(served: Served) -> None:
+    # This is room for the request, but not for a transaction that repeats the name.
     served.services.inflight.bytes_max = 8192
     response = await grant_with_lock(served, b"n" * 1000)
-    assert (response.ID, response.fence, response.joined) == (7, 0, b"")
+    assert response.ID == 7
+    assert response.fence == 0
+    assert response.joined == b""
     assert served.services.inflight.bytes == 0
 
 
 async def rewritten_key(served: Served) -> lock_pb2.LockRequest:
-    """Put a long key as a client would, such that a call that waits for it must claim it."""
+    """Put the lock key of lease 7 twice, and return a request that waits for that key.
+
+    Because the key was written again, the node must *claim* it, with a third write, before it reports the lock.
+    """
     put = kv_pb2.PutRequest(key=contender_key(LONG, 7), value=b"mine", lease=await grant(served, 7))
     fence = (await served.kv.Put(put)).header.revision
     await served.kv.Put(put)
@@ -90,8 +109,11 @@ async def test_a_long_key_is_claimed(served: Served) -> None:
     request = await rewritten_key(served)
     held = await locks(served).Lock(request)
     (stored,) = (await served.kv.Range(kv_pb2.RangeRequest(key=held.key))).kvs
-    assert (stored.create_revision, stored.mod_revision) == (request.fence, held.header.revision)
-    assert (stored.version, stored.value, stored.lease) == (3, b"mine", 7)
+    assert stored.create_revision == request.fence
+    assert stored.mod_revision == held.header.revision
+    assert stored.version == 3
+    assert stored.value == b"mine"
+    assert stored.lease == 7
     assert largest_command(served) <= LIMIT
 
 
@@ -99,7 +121,9 @@ async def test_a_long_key_is_claimed(served: Served) -> None:
 async def test_a_long_key_that_changes_before_its_claim_is_not_held(
     served: Served, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    request, key, claim = await rewritten_key(served), contender_key(LONG, 7), LockQueue._claim
+    request = await rewritten_key(served)
+    key = contender_key(LONG, 7)
+    claim = LockQueue._claim
     await grant(served, 8)
 
     async def claim_late(*arguments: Any) -> Any:
@@ -125,7 +149,9 @@ async def test_unknown_fields_stay_out_of_the_log(served: Served) -> None:
 
 @pytest.mark.parametrize("length", [LIMIT // 10, LIMIT // 3, LIMIT - 100])
 async def test_the_other_calls_fit_or_are_refused(served: Served, length: int) -> None:
-    text, lease = b"n" * length, await grant(served, 7)
+    """Each call may succeed or fail with a gRPC error, but none may put an oversized command into the log."""
+    text = b"n" * length
+    lease = await grant(served, 7)
     leader = {"key": text, "rev": 2, "lease": lease}
     calls = [
         lambda: lock_now(served, text, lease),

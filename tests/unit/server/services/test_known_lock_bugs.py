@@ -1,7 +1,11 @@
-"""Known lock bugs of other systems: ours must not have them, and the checks must see them.
+"""Known lock bugs of other systems: raftkv must not have them, and the checks must see them.
 
-The clients of a real node are the RPCs of the Lock service, and our SDK, whose lock uses its own transactions.
-A mutant is our own code with the bug added; the check for that bug must fail with it.
+Each check runs against one real node (`served`), through the Lock service or through the SDK. `mutation_tests` runs
+every check on the real code, and again with each mutant, which patches a bug in and must make its check fail.
+
+A contender for the lock "l" creates the key "l/LEASE", attached to its lease, and the oldest key holds the lock. The
+key's create revision is the `fence`. `grant` grants a lease with the given ID, and `revoke` revokes leases in one log
+entry. L6 to L9 are rules in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ async def left_to_itself(check: Callable[[Served], Awaitable[None]], served: Ser
         await check(served)
 
 
-# L6.
+# L6: a waiter whose lease has ended does not get the lock.
 
 
 async def a_waiter_whose_lease_has_ended_gets_nothing(served: Served) -> None:
@@ -72,7 +76,8 @@ async def a_waiter_whose_lease_has_ended_gets_nothing(served: Served) -> None:
         error = await failure(waiter)
         assert error.code() is grpc.StatusCode.FAILED_PRECONDITION, error
         assert queue(served) == []
-        await unlock(served, held)  # with the token of the lost lock
+        # An unlock with the token of the lost lock is no error.
+        await unlock(served, held)
 
 
 async def an_sdk_waiter_whose_lease_has_ended_gets_nothing(served: Served) -> None:
@@ -89,11 +94,11 @@ async def an_sdk_waiter_whose_lease_has_ended_gets_nothing(served: Served) -> No
         assert not waiter.held
 
 
-async def the_same_by_watches(served: Served) -> None:
+async def an_sdk_waiter_by_watches_whose_lease_has_ended_gets_nothing(served: Served) -> None:
     await left_to_itself(an_sdk_waiter_whose_lease_has_ended_gets_nothing, served)
 
 
-# L8.
+# L8: an unlock releases only the turn that it names.
 
 
 async def a_repeated_unlock_does_not_touch_a_later_turn(served: Served) -> None:
@@ -110,7 +115,7 @@ async def a_repeated_unlock_does_not_touch_a_later_turn(served: Served) -> None:
     assert queue(served) == []
 
 
-# L9.
+# L9: a waiter learns promptly that its lease has ended.
 
 
 async def a_waiter_whose_lease_ends_is_told_at_once(served: Served) -> None:
@@ -155,7 +160,7 @@ async def an_sdk_waiter_by_watches_whose_lease_ends_is_told(served: Served) -> N
     await left_to_itself(an_sdk_waiter_whose_lease_ends_is_told_before_the_holder_leaves, served)
 
 
-# L7: fencing by the state machine.
+# L7: the state machine rejects the guarded writes of a former holder.
 
 
 async def a_guarded_write_of_a_former_holder_is_refused(served: Served) -> None:
@@ -189,7 +194,7 @@ def does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_sdk_does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
-    """In the SDK, a waiter whose lease has ended gets the lock."""
+    """The SDK's waiter believes that it is first when it wakes, without checking that its own key still exists."""
 
     async def check_turn(self: Contender) -> tuple[bool, int]:
         return True, 0
@@ -198,7 +203,7 @@ def the_sdk_does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
 
 
 def unlocks_whoever_holds(patch: pytest.MonkeyPatch) -> None:
-    """Deletes the key whatever call has created it, as etcd does."""
+    """An unlock ignores the fence and deletes the key, even if a later call has created it, as in etcd."""
     original = LockQueue.release
 
     async def release(
@@ -210,7 +215,7 @@ def unlocks_whoever_holds(patch: pytest.MonkeyPatch) -> None:
 
 
 def waits_only_for_the_one_before(patch: pytest.MonkeyPatch) -> None:
-    """The waiter does not watch its own key."""
+    """The node's waiter watches only the key before it, so it does not notice that its own key is gone."""
     original = Listener.add
 
     def add(self: Listener, key: bytes, stop: bytes | None, start_revision: int, *, no_put: bool = False) -> None:
@@ -221,19 +226,19 @@ def waits_only_for_the_one_before(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_sdk_waits_only_for_the_one_before(patch: pytest.MonkeyPatch) -> None:
-    """The loss of the lease does not wake the waiter."""
+    """The loss of its lease does not wake the SDK's waiter."""
     patch.setattr(Lease, "on_lost", lambda self, callback: lambda: None)
 
 
 def guards_are_not_looked_at(patch: pytest.MonkeyPatch) -> None:
-    """The server accepts every write."""
+    """The state machine accepts a guarded write although the guard's lock is no longer held."""
     patch.setattr(state_txn, "guards_hold", lambda *arguments: True)
 
 
 CHECKS = [
     a_waiter_whose_lease_has_ended_gets_nothing,
     an_sdk_waiter_whose_lease_has_ended_gets_nothing,
-    the_same_by_watches,
+    an_sdk_waiter_by_watches_whose_lease_has_ended_gets_nothing,
     a_repeated_unlock_does_not_touch_a_later_turn,
     a_waiter_whose_lease_ends_is_told_at_once,
     an_sdk_waiter_whose_lease_ends_is_told_before_the_holder_leaves,
@@ -243,7 +248,7 @@ CHECKS = [
 MUTANTS = [
     (does_not_look_at_its_own_key, a_waiter_whose_lease_has_ended_gets_nothing),
     (does_not_look_at_its_own_key, an_sdk_waiter_whose_lease_has_ended_gets_nothing),
-    (the_sdk_does_not_look_at_its_own_key, the_same_by_watches),
+    (the_sdk_does_not_look_at_its_own_key, an_sdk_waiter_by_watches_whose_lease_has_ended_gets_nothing),
     (unlocks_whoever_holds, a_repeated_unlock_does_not_touch_a_later_turn),
     (waits_only_for_the_one_before, a_waiter_whose_lease_ends_is_told_at_once),
     (the_sdk_waits_only_for_the_one_before, an_sdk_waiter_by_watches_whose_lease_ends_is_told),

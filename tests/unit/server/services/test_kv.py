@@ -1,4 +1,17 @@
-"""KV over the wire: what each request does, and how bad requests are refused."""
+"""KV over the wire: what each request does, and how bad requests are refused.
+
+`served` is one real node with its storage in memory, and a grpcio client; `serve` starts one with other settings. A new
+node has revision 1, and each put adds one. `served` offers:
+
+`proposed`, the (kind, payload) of each command that the test has added to the log; `propose`, which submits commands
+past the service and its checks; `barriers`, the number of linearizable reads; `hold` and `release`, which stop and
+resume the node's work; `pending`, the number of requests that wait for that work; and `failing(error)`, within which
+new commands and linearizable reads fail with that error.
+
+`failure` returns the error of a call, and `trailers` its trailers. "raftkv-executed" says whether the call may have had
+an effect. `spy` records the arguments of a method's calls. `lose_leader(three, seconds)` freezes two of three nodes in
+virtual time, and returns the third.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +27,7 @@ import grpc
 import pytest
 
 from raftkv._pb import kv_pb2 as pb
+from raftkv._pb.maintenance_pb2 import NOSPACE
 from raftkv.rpc.call import Call
 from raftkv.server.errors import (
     LeaderChanged,
@@ -43,11 +57,13 @@ def op(**kind: Any) -> pb.RequestOp:
 
 
 async def fill(served: Served, count: int, value: bytes = b"v") -> None:
+    """Put `count` keys, from "key/00000" on, each in a revision of its own."""
     await served.propose(CommandKind.PUT, *(pb.PutRequest(key=b"key/%05d" % n, value=value) for n in range(count)))
 
 
 async def test_a_put_proposes_the_bytes_as_they_came(served: Served) -> None:
-    raw = pb.PutRequest(key=b"k", value=b"v").SerializeToString() + b"\xf8\x3f\x01"  # and an unknown field
+    # The last three bytes are an unknown field.
+    raw = pb.PutRequest(key=b"k", value=b"v").SerializeToString() + b"\xf8\x3f\x01"
     response = pb.PutResponse.FromString(await served.raw("/raftkv.v1.KV/Put", raw))
     assert served.proposed == [(CommandKind.PUT, raw)]
     assert response.header.revision == 2
@@ -77,7 +93,8 @@ async def test_reads_are_linearizable_unless_they_say_serializable(served: Serve
     assert wishes == []
     await served.kv.Range(pb.RangeRequest(key=b"k", serializable=True))
     assert served.barriers == 1
-    assert wishes[0] == (True,)  # a reader of this node wants commits at once
+    # A node with serializable readers asks the leader to tell it of commits at once.
+    assert wishes[0] == (True,)
     read = pb.TxnRequest(success=[op(range=pb.RangeRequest(key=b"k"))])
     await served.kv.Txn(read)
     assert served.barriers == 2
@@ -86,18 +103,22 @@ async def test_reads_are_linearizable_unless_they_say_serializable(served: Serve
     assert served.barriers == 2
     await served.kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"k")]))
     assert served.barriers == 3
-    assert served.proposed == []  # a transaction that only reads needs no log
+    # A transaction that only reads needs no log entry.
+    assert served.proposed == []
 
 
 async def test_a_long_range_is_read_in_a_thread_and_is_the_same(served: Served) -> None:
     await fill(served, 1000, b"x" * 50)
     whole = await served.kv.Range(pb.RangeRequest(key=b"key/", range_end=b"key0"))
-    assert (len(whole.kvs), whole.count, whole.more) == (1000, 1000, False)
+    assert len(whole.kvs) == 1000
+    assert whole.count == 1000
+    assert whole.more is False
     assert whole.header.revision == 1001
     assert whole.header.member_id == served.node.node_id
     part = await served.kv.Range(pb.RangeRequest(key=b"key/", range_end=b"key0", limit=7))
     assert list(part.kvs) == list(whole.kvs[:7])
-    assert (part.count, part.more) == (1000, True)
+    assert part.count == 1000
+    assert part.more is True
     in_txn = await served.kv.Txn(pb.TxnRequest(success=[op(range=pb.RangeRequest(key=b"key/", range_end=b"key0"))]))
     assert list(in_txn.responses[0].response_range.kvs) == list(whole.kvs)
     assert in_txn.header.member_id == served.node.node_id
@@ -115,13 +136,17 @@ async def test_counts_and_first_keys_of_a_long_range(served: Served) -> None:
         assert (await served.kv.Range(pb.RangeRequest(**ask, count_only=True))).count == count
         for limit in (1, 5, count - 1, count, count + 1):
             response = await served.kv.Range(pb.RangeRequest(**ask, limit=limit))
-            assert (len(response.kvs), response.count, response.more) == (min(limit, count), count, limit < count)
+            assert len(response.kvs) == min(limit, count)
+            assert response.count == count
+            assert response.more == (limit < count)
     for order in (pb.RangeRequest.ASCEND, pb.RangeRequest.DESCEND):
         for target in (pb.RangeRequest.MOD, pb.RangeRequest.VALUE, pb.RangeRequest.VERSION):
             ask = {**whole, "sort_order": order, "sort_target": target}
             everything = (await served.kv.Range(pb.RangeRequest(**ask))).kvs
             first = await served.kv.Range(pb.RangeRequest(**ask, limit=7))
-            assert (list(first.kvs), first.count, first.more) == (everything[:7], 250, True)
+            assert list(first.kvs) == everything[:7]
+            assert first.count == 250
+            assert first.more is True
 
 
 async def test_a_later_page_of_a_list_is_read_only_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,14 +159,16 @@ async def test_a_later_page_of_a_list_is_read_only_in_a_thread(served: Served, m
     monkeypatch.delattr(StateMachine, "range")
     page = await served.kv.Range(request)
     assert [kv.key for kv in page.kvs] == [b"key/%05d" % n for n in range(300, 600)]
-    assert (page.count, page.more) == (400, True)
+    assert page.count == 400
+    assert page.more is True
     await served.kv.Compact(pb.CompactionRequest(revision=page.header.revision))
     assert (await failure(served.kv.Range(request))).code() == Code.OUT_OF_RANGE
 
 
 async def test_large_values_are_read_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(served, 64, bytes(200_000))
-    on_loop, value = [], Reader.value
+    on_loop = []
+    value = Reader.value
 
     def counted(reader, key, key_meta):
         on_loop.append(threading.current_thread() is threading.main_thread())
@@ -156,6 +183,7 @@ async def test_large_values_are_read_in_a_thread(served: Served, monkeypatch: py
 @pytest.mark.parametrize("limit", [0, -5, 1, 500, 5000])
 @pytest.mark.parametrize("mode", ["plain", "keys_only", "count_only"])
 async def test_a_streamed_range_adds_up_to_the_whole(served: Served, limit: int, mode: str) -> None:
+    """The chunks together equal the response of Range. Only the last one has the header, the count and `more`."""
     await fill(served, 1500, b"x" * 1000)
     request = pb.RangeRequest(key=b"key/", range_end=b"key0", limit=limit)
     if mode != "plain":
@@ -163,10 +191,12 @@ async def test_a_streamed_range_adds_up_to_the_whole(served: Served, limit: int,
     whole = await served.kv.Range(request)
     chunks = [chunk.range_response async for chunk in served.kv.RangeStream(request)]
     assert [kv for chunk in chunks for kv in chunk.kvs] == list(whole.kvs)
-    assert (chunks[-1].count, chunks[-1].more) == (whole.count, whole.more)
+    assert chunks[-1].count == whole.count
+    assert chunks[-1].more == whole.more
     assert chunks[-1].header == whole.header
     assert not any(chunk.HasField("header") or chunk.more or chunk.count for chunk in chunks[:-1])
     if len(whole.kvs) > 100:
+        # As in etcd, the first chunk is small. The later ones aim at 512 KiB.
         assert len(chunks[0].kvs) == 10
         assert max(chunk.ByteSize() for chunk in chunks) < 600_000
 
@@ -182,15 +212,18 @@ async def test_a_streamed_range_stays_at_its_revision(served: Served) -> None:
 
 
 async def test_a_stalled_range_stream_gives_up_its_view(served: Served) -> None:
+    """A stream that is not read holds a view of the state. The node may end it, as it does when the disk fills up."""
     await fill(served, 3000, b"x" * 10_000)
-    views, view = [], served.node.machine.view
+    views = []
+    view = served.node.machine.view
     served.node.machine.view = lambda: views.append(view()) or views[-1]
     stream = served.kv.RangeStream(pb.RangeRequest(key=b"key/", range_end=b"key0"))
     await stream.read()
     long_reads = served.node.disk_budget.long_reads
     await eventually(lambda: long_reads.has_old(math.inf))
     long_reads.end_old(math.inf)
-    await eventually(lambda: not any(views[0].iterate(b"", None)))  # a closed view in memory is empty
+    # A view of a state in memory is empty once it is closed.
+    await eventually(lambda: not any(views[0].iterate(b"", None)))
 
     async def read_on() -> None:
         while await stream.read():
@@ -203,8 +236,10 @@ async def test_a_stalled_range_stream_gives_up_its_view(served: Served) -> None:
 
 async def test_a_response_that_waits_for_room_gives_up_its_view(served: Served) -> None:
     await fill(served, 1000, b"x" * 1000)
-    long_reads, outgoing = served.node.disk_budget.long_reads, served.services.buffers.outgoing
+    long_reads = served.node.disk_budget.long_reads
+    outgoing = served.services.buffers.outgoing
     request = pb.RangeRequest(key=b"key/", range_end=b"key0")
+    # The test takes all memory for responses, so the read has to wait with its view open.
     async with outgoing.reserve(1 << 40):
         call = asyncio.ensure_future(failure(served.kv.Range(request)))
         await eventually(lambda: long_reads.has_old(math.inf))
@@ -223,6 +258,7 @@ async def test_a_cancelled_range_stream_no_longer_counts(served: Served) -> None
 
 
 async def test_a_physical_compaction_waits_for_the_sweep(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sweep deletes compacted revisions. While the test halts it, only a compaction with `physical` waits."""
     monkeypatch.setattr(StateMachine, "sweep", lambda *_: False)
     await fill(served, 3)
     await served.kv.Compact(pb.CompactionRequest(revision=3))
@@ -239,6 +275,8 @@ async def test_a_physical_compaction_waits_for_the_sweep(served: Served, monkeyp
 
 # What goes wrong.
 
+# The columns are the method, the request, the gRPC code, the error's text, and its name in the trailer "raftkv-error".
+# The node has revision 4 and is compacted at 3. Its limits are 1,572,864 bytes, 128 operations and 32 levels.
 BAD: list[tuple[str, Callable[[], Any], Code, str, str]] = [
     ("Range", lambda: pb.RangeRequest(), Code.INVALID_ARGUMENT, "etcdserver: key is not provided", "EMPTY_KEY"),
     (
@@ -484,6 +522,7 @@ async def test_a_range_stream_refuses_orders_and_filters(served: Served) -> None
     assert caught.value.details() == "etcdserver: mvcc: required revision is a future revision"
 
 
+# The columns are the node's internal error, the gRPC code, the text, the name, and a put's "raftkv-executed".
 FAULTS: list[tuple[Exception, Code, str, str, str]] = [
     (NoLeader(), Code.UNAVAILABLE, "etcdserver: no leader", "NO_LEADER", "no"),
     (LeaderChanged(executed="unknown"), Code.UNAVAILABLE, "etcdserver: leader changed", "LEADER_CHANGED", "unknown"),
@@ -536,13 +575,16 @@ async def test_failures_of_the_node_get_etcds_errors(
     with served.failing(fault):
         error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
         read = await failure(served.kv.Range(pb.RangeRequest(key=b"k")))
-    assert (error.code(), error.details()) == (code, text)
+    assert error.code() == code
+    assert error.details() == text
     said = trailers(error)
-    assert (said["raftkv-error"], said["raftkv-executed"]) == (name, executed)
+    assert said["raftkv-error"] == name
+    assert said["raftkv-executed"] == executed
     if name == "TOO_MANY_REQUESTS":
         assert said["grpc-retry-pushback-ms"] == "250"
     assert read.details() == text
-    assert trailers(read)["raftkv-executed"] == "no"  # a read changes nothing
+    # A read never changes anything.
+    assert trailers(read)["raftkv-executed"] == "no"
 
 
 async def test_the_text_of_an_unexpected_exception_stays_in_the_node(served: Served) -> None:
@@ -565,6 +607,7 @@ async def test_a_damaged_store_ends_the_node(served: Served, fault: Exception) -
     with served.failing(fault):
         await failure(served.kv.Range(pb.RangeRequest(key=b"k")))
     served.node.exit_fatal.assert_called_once_with(fault)
+    # `exit_fatal` is a mock, and the fixture would fail if a call remained on it.
     served.node.exit_fatal.reset_mock()
 
 
@@ -657,11 +700,13 @@ async def test_requests_above_the_limit_are_refused_at_once() -> None:
         served.hold()
         taken = [asyncio.ensure_future(served.kv.Put(pb.PutRequest(key=b"%d" % n))) for n in range(5)]
         await eventually(lambda: served.services.inflight.requests == 5)
-        error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))  # while the others wait for ever
+        # The five other calls are still held, so this one was not queued behind them.
+        error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
         assert error.code() is Code.RESOURCE_EXHAUSTED
         assert trailers(error)["raftkv-limit"] == "inflight_requests_max"
         assert int(trailers(error)["grpc-retry-pushback-ms"]) > 0
-        await served.raw("/raftkv.v1.Maintenance/Status", b"")  # operators get through
+        # The calls of operators are exempt from the limit.
+        await served.raw("/raftkv.v1.Maintenance/Status", b"")
         served.release()
         await asyncio.gather(*taken)
         await served.kv.Put(pb.PutRequest(key=b"k"))
@@ -672,11 +717,15 @@ async def test_requests_above_the_limit_are_refused_at_once() -> None:
     ("method", "limit", "room"), [("Put", "inflight_requests_max", 8), ("Range", "inflight_reads_max", 6)]
 )
 async def test_a_burst_fills_the_limit_exactly(method: str, limit: str, room: int) -> None:
-    """The server rejects plain calls on arrival, and leaves traced calls to the handler. Callers see no difference."""
+    """Of 50 calls, writes may fill the limit of 8, and reads three quarters of it. The rest get equal errors.
+
+    The server rejects plain calls on arrival, and leaves the one traced call to the handler. Callers see no difference.
+    """
     traced = [("traceparent", f"00-{'1' * 32}-{'2' * 16}-01")]
     async with serve(inflight_requests_max=8) as served:
         served.hold()
-        send, request = getattr(served.kv, method), getattr(pb, f"{method}Request")(key=b"k")
+        send = getattr(served.kv, method)
+        request = getattr(pb, f"{method}Request")(key=b"k")
         calls = [asyncio.ensure_future(send(request, metadata=traced if n == 49 else ())) for n in range(50)]
         await eventually(lambda: sum(call.done() for call in calls) == 50 - room)
         errors = [call.exception() for call in calls if call.done()]
@@ -685,7 +734,9 @@ async def test_a_burst_fills_the_limit_exactly(method: str, limit: str, room: in
         served.release()
         await asyncio.wait(calls)
         counts = served.services.counts[f"raftkv.v1.KV/{method}"]
-        assert (counts.started, counts.ok, counts.failed) == (50, room, {Code.RESOURCE_EXHAUSTED: 50 - room})
+        assert counts.started == 50
+        assert counts.ok == room
+        assert counts.failed == {Code.RESOURCE_EXHAUSTED: 50 - room}
 
 
 async def test_requests_above_the_limit_of_bytes_are_refused() -> None:
@@ -711,14 +762,16 @@ async def test_a_full_store_refuses_puts_until_its_alarm_is_disarmed() -> None:
         assert refused.code() is Code.RESOURCE_EXHAUSTED
         assert refused.details() == "etcdserver: mvcc: database space exceeded"
         assert trailers(refused)["raftkv-error"] == "NO_SPACE"
-        assert served.node.machine.alarms == {(served.node.node_id, 1)}
+        assert served.node.machine.alarms == {(served.node.node_id, NOSPACE)}
         put = pb.TxnRequest(success=[op(put=pb.PutRequest(key=b"t"))])
         assert (await failure(served.kv.Txn(put))).details() == "etcdserver: mvcc: database space exceeded"
+        # Deletions, reads and compactions are still allowed.
         await served.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k"))
         await served.kv.Txn(pb.TxnRequest(success=[op(delete_range=pb.DeleteRangeRequest(key=b"k"))]))
         await served.kv.Range(pb.RangeRequest(key=b"k"))
         await served.kv.Compact(pb.CompactionRequest(revision=served.node.machine.revision, physical=True))
-        disarm = b"\x08\x02"  # action DEACTIVATE, every member and alarm
+        # This is an AlarmRequest with the action DEACTIVATE, for every member and alarm.
+        disarm = b"\x08\x02"
         await served.raw("/etcdserverpb.Maintenance/Alarm", disarm)
         await served.kv.Put(pb.PutRequest(key=b"k"))
 
@@ -732,17 +785,20 @@ async def test_a_write_counts_for_the_quota_at_once() -> None:
         done = [answer for answer in answers if isinstance(answer, pb.PutResponse)]
         assert len(done) == 6, "2 MiB have room for six of them, and all that fit are taken"
         assert node.machine.size.bytes < 2 << 20
-        assert node.machine.alarms == {(node.node_id, 1)}
+        assert node.machine.alarms == {(node.node_id, NOSPACE)}
 
 
 async def test_writes_wait_until_old_revisions_are_compacted() -> None:
+    """Old revisions of one key exceed the quota. A write then waits for a compaction, and raises no alarm."""
     async with serve(quota_backend_bytes=1 << 20) as served:
-        machine, put = served.node.machine, pb.PutRequest(key=b"k", value=bytes(100_000))
+        machine = served.node.machine
+        put = pb.PutRequest(key=b"k", value=bytes(100_000))
         attempts = spy(served.node.space.history, "make_room")
         await served.propose(CommandKind.PUT, *[put] * 20)
         assert machine.size.bytes > 1 << 20
         await served.kv.Put(put)
-        assert len([each for each in attempts if len(each) == 1]) == 1  # the leader's early compactions pass `keep`
+        # The put has asked for room once. The calls with a second argument are the leader's own early compactions.
+        assert len([each for each in attempts if len(each) == 1]) == 1
         assert machine.compact_revision > 0
         assert not machine.alarms
         await served.propose(CommandKind.PUT, *[put] * 20)

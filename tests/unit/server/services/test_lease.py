@@ -1,4 +1,14 @@
-"""Lease over the wire: it behaves as etcd's, and refuses bad requests."""
+"""Lease over the wire: it behaves as etcd's, and refuses bad requests.
+
+`served` is one real node with gRPC stubs, at revision 1. `proposed` lists the (kind, payload) of the commands in its
+log, and `barriers` counts its linearizable reads. `hold` stops its work, and `pending` counts the requests that then
+wait. `failure` returns the error of a call.
+
+`three` holds a leader and two followers in virtual time. `lose_leader(three, seconds)` freezes the leader and one
+follower for that long, and returns the other follower, which is `three[1]`. A request times out after 7 s. A stream
+with the metadata "hasleader" ends after three checks without a leader, CHECK_INTERVAL_S_MIN (1 s) apart. A node refuses
+new streams of that kind once it has had no leader for one such interval.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +44,7 @@ async def grant(served: Served, lease: int = 0, ttl: int = 60) -> int:
 
 
 async def keep_alive(served: Served, *leases: int) -> list[pb.LeaseKeepAliveResponse]:
+    """Renew these leases on one stream, and return the responses."""
     call = served.lease.LeaseKeepAlive()
     for lease in leases:
         await call.write(pb.LeaseKeepAliveRequest(ID=lease))
@@ -43,7 +54,10 @@ async def keep_alive(served: Served, *leases: int) -> list[pb.LeaseKeepAliveResp
 
 async def test_a_grant_answers_with_what_was_granted(served: Served) -> None:
     response = await served.lease.LeaseGrant(pb.LeaseGrantRequest(ID=7, TTL=60))
-    assert (response.ID, response.TTL, response.ttl_ms, response.error) == (7, 60, 60_000, "")
+    assert response.ID == 7
+    assert response.TTL == 60
+    assert response.ttl_ms == 60_000
+    assert response.error == ""
     assert response.header.cluster_id == served.node.cluster_id
     assert response.header.revision == 1, "a lease is no change of the key space"
     assert served.node.machine.leases == {7: LeaseRecord(60_000, 0)}
@@ -75,6 +89,7 @@ async def test_an_id_that_is_taken_is_refused(served: Served) -> None:
 
 @pytest.mark.parametrize("ttl", [-(1 << 63), -5, 0, 1])
 async def test_a_time_to_live_below_the_shortest_is_raised(served: Served, ttl: int) -> None:
+    """With the default election timeout, the shortest TTL is 2 s."""
     response = await served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=ttl))
     assert (response.TTL, response.ttl_ms) == (2, 2_000)
 
@@ -115,7 +130,9 @@ async def test_a_lease_may_have_any_number_but_zero(served: Served) -> None:
     assert {each.ID for each in (await served.lease.LeaseLeases(pb.LeaseLeasesRequest())).leases} == set(ids)
     for lease in ids:
         left = await served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=lease, keys=True))
-        assert (left.ID, left.grantedTTL, list(left.keys)) == (lease, 60, [b"%d" % lease])
+        assert lease == left.ID
+        assert left.grantedTTL == 60
+        assert list(left.keys) == [b"%d" % lease]
         await served.lease.LeaseRevoke(pb.LeaseRevokeRequest(ID=lease))
         assert (await served.kv.Range(kv_pb2.RangeRequest(key=b"%d" % lease))).count == 0
 
@@ -132,10 +149,11 @@ async def test_no_negative_id_while_a_node_may_refuse_it(served: Served, monkeyp
 
 @pytest.mark.parametrize("method", ["LeaseGrant", "LeaseRevoke"])
 async def test_unknown_fields_do_not_get_into_the_log(served: Served, method: str) -> None:
-    """Every node would store them."""
+    """Unknown fields are dropped, because every node would store them. They still count toward the size limit."""
     await grant(served, 7)
     request = pb.LeaseGrantRequest(TTL=5) if method == "LeaseGrant" else pb.LeaseRevokeRequest(ID=7)
-    unknown = b"\xfa\x3f"  # of 1023, length-delimited
+    # This is the tag of field 1023, with a length. The two requests give it 16 KiB and 1.9 MB.
+    unknown = b"\xfa\x3f"
     await served.raw(f"/raftkv.v1.Lease/{method}", request.SerializeToString() + unknown + b"\xff\x7f" + bytes(0x3FFF))
     _, (_, proposed) = served.proposed
     assert len(proposed) < 50
@@ -159,9 +177,12 @@ async def test_threads_encode_the_lists_of_leases_and_keys(served: Served, monke
     await served.kv.Put(kv_pb2.PutRequest(key=b"k", lease=7))
     told = await served.lease.LeaseLeases(pb.LeaseLeasesRequest())
     assert [each.ID for each in told.leases] == [7, 9]
-    assert (told.header.revision, told.header.member_id) == (2, served.node.node_id)
+    assert told.header.revision == 2
+    assert told.header.member_id == served.node.node_id
     left = await served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=7, keys=True))
-    assert (list(left.keys), left.grantedTTL, left.header.revision) == ([b"k"], 60, 2)
+    assert list(left.keys) == [b"k"]
+    assert left.grantedTTL == 60
+    assert left.header.revision == 2
     assert all(name.startswith("raftkv-reads") for name in threads)
     assert len(threads) == 2
 
@@ -203,8 +224,9 @@ async def test_keeping_alive_answers_in_order_and_zero_for_the_unknown(served: S
 
 
 async def test_a_lease_that_ran_out_is_answered_with_zero(three: list[Served]) -> None:
-    """Even before its expiry is applied."""
-    served, expiry = three[0], []
+    """The leader treats the lease as gone as soon as its time is up, although the test withholds the expiry's entry."""
+    served = three[0]
+    expiry = []
     submit = served.parts.consensus.submit_as_leader
 
     def delay_expiry(kind: CommandKind, payload: bytes) -> asyncio.Future[Any]:
@@ -255,11 +277,13 @@ async def test_a_timeout_of_two_requests_together_is_answered_and_not_logged(
     while pending:
         pending.pop().set_exception(RequestTimeout())
     assert (await call).code() is Code.UNAVAILABLE
-    gc.collect()  # when a future is deleted, asyncio logs its exception unless that was read
+    # When a future is collected, asyncio logs its exception unless that was retrieved.
+    gc.collect()
     assert not faults
 
 
-@pytest.mark.parametrize("served", [{"request_timeout_s": 600}], indirect=True)  # so that no timeout cleans up
+# The long timeout ensures that only the cancellation can clean up.
+@pytest.mark.parametrize("served", [{"request_timeout_s": 600}], indirect=True)
 async def test_a_client_that_leaves_its_stream_leaves_nothing(served: Served) -> None:
     served.hold()
     call = served.lease.LeaseKeepAlive()
@@ -280,7 +304,8 @@ async def test_a_stream_that_wants_a_leader_ends_without_one(three: list[Served]
     for stream in (call, other):
         await stream.write(pb.LeaseKeepAliveRequest(ID=1))
         await stream.read()
-    await lose_leader(three, 2 * streams.CHECK_INTERVAL_S_MIN)  # not three checks in a row
+    # This gap is too short for three checks in a row.
+    await lose_leader(three, 2 * streams.CHECK_INTERVAL_S_MIN)
     await asyncio.sleep(5 * streams.CHECK_INTERVAL_S_MIN)
     assert not call.done()
     await lose_leader(three, 60)
@@ -303,7 +328,7 @@ async def test_a_stream_opened_during_an_election_waits_for_the_leader(three: li
 
 
 async def test_a_node_that_has_lost_its_leader_refuses_a_stream_at_once(three: list[Served]) -> None:
-    """Even if it is the first stream that requires a leader."""
+    """After 1.5 intervals without a leader, even the first stream with "hasleader" is refused. Others wait."""
     served = await lose_leader(three, 4 * streams.CHECK_INTERVAL_S_MIN)
     await asyncio.sleep(1.5 * streams.CHECK_INTERVAL_S_MIN)
     call = served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),), timeout=streams.CHECK_INTERVAL_S_MIN / 2)
@@ -331,20 +356,28 @@ async def test_garbage_in_the_stream(served: Served) -> None:
 
 
 async def test_time_to_live(three: list[Served], virtual: Cluster) -> None:
-    served, virtual.network.delay_s = three[0], 0
+    served = three[0]
+    virtual.network.delay_s = 0
     await grant(served, 7, 60)
     for key in (b"b", b"a"):
         await served.kv.Put(kv_pb2.PutRequest(key=key, value=b"v", lease=7))
     look = pb.LeaseTimeToLiveRequest(ID=7)
     await asyncio.sleep(10.3)
     response = await served.lease.LeaseTimeToLive(look)
-    assert (response.ID, response.TTL, response.grantedTTL, list(response.keys)) == (7, 49, 60, [])
+    # Of the 60 s, 49.7 s are left, which TTL rounds down.
+    assert response.ID == 7
+    assert response.TTL == 49
+    assert response.grantedTTL == 60
+    assert list(response.keys) == []
     assert response.ttl_ms == pytest.approx(49_700, abs=2)
     assert response.header.revision == 3
     response = await served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=7, keys=True))
     assert list(response.keys) == [b"a", b"b"]
     response = await served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=99, keys=True))
-    assert (response.ID, response.TTL, response.grantedTTL, list(response.keys)) == (99, -1, 0, [])
+    assert response.ID == 99
+    assert response.TTL == -1
+    assert response.grantedTTL == 0
+    assert list(response.keys) == []
 
 
 async def test_all_leases(served: Served) -> None:
@@ -369,6 +402,7 @@ async def test_both_names(served: Served) -> None:
 
 
 async def test_which_calls_fail_while_an_alarm_is_active(served: Served) -> None:
+    """NOSPACE refuses only grants. CORRUPT also refuses revocations and renewals."""
     await grant(served, 7)
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)
     await served.propose(CommandKind.ALARM, alarm)

@@ -1,4 +1,14 @@
-"""Lock and Election over the wire: order, fences, ending leases, cancelled calls."""
+"""Lock and Election over the wire: order, fences, ending leases, cancelled calls.
+
+`three` holds a real leader and two followers in virtual time, at revision 1. A contender for the name "l" creates the
+key "l/LEASE", with the lease's ID in hexadecimal, and the oldest key holds the lock. The key's create revision is the
+`fence`. Each waiting call has two watches in `services.watches`: one on its key, and one on the key before it.
+
+`grant` grants a lease with the given ID and returns the ID. `lock_now` awaits a Lock call, and `lock` starts one in the
+background. `waiting(served, name, n)` waits until n contenders are queued, and `keys` lists their keys. `hold` stops a
+node's work until `release`, `failing` makes its commands and linearizable reads fail, and `barriers` counts those
+reads. `failure` returns the error of a call.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +40,14 @@ async def test_a_free_lock(served: Served, name: str) -> None:
     await grant(served, 0xABC)
     raw = lock_pb2.LockRequest(name=b"l", lease=0xABC).SerializeToString()
     response = lock_pb2.LockResponse.FromString(await served.raw(f"/{name}/Lock", raw))
-    assert (response.key, response.fence, response.header.revision) == (b"l/abc", 2, 2)
+    assert response.key == b"l/abc"
+    assert response.fence == 2
+    assert response.header.revision == 2
     assert response.header.member_id == served.node.node_id
-    again = lock_pb2.LockResponse.FromString(await served.raw(f"/{name}/Lock", raw))  # re-entrant
-    assert (again.key, again.fence) == (b"l/abc", 2)
+    # The lock is re-entrant for the same lease.
+    again = lock_pb2.LockResponse.FromString(await served.raw(f"/{name}/Lock", raw))
+    assert again.key == b"l/abc"
+    assert again.fence == 2
     await served.raw(f"/{name}/Unlock", lock_pb2.UnlockRequest(key=response.key).SerializeToString())
     assert keys(served, b"l/") == []
 
@@ -45,10 +59,8 @@ async def test_waiters_come_in_their_order_and_fences_rise(served: Served) -> No
         waiters.append(lock(served, b"l", await grant(served, number)))
         await waiting(served, b"l", number)
     fences = [holder.fence]
-    for waiter in waiters:
-        assert not any(
-            each.done() for each in waiters if each is not waiter and waiters.index(each) > waiters.index(waiter)
-        )
+    for position, waiter in enumerate(waiters):
+        assert not any(later.done() for later in waiters[position + 1 :])
         await locks(served).Unlock(lock_pb2.UnlockRequest(key=holder.key, fence=holder.fence))
         holder = await asyncio.wait_for(waiter, 20)
         fences.append(holder.fence)
@@ -87,15 +99,18 @@ async def test_an_unlock_never_removes_a_later_holder(served: Served) -> None:
     first = await lock_now(served, b"l", 1)
     await locks(served).Unlock(lock_pb2.UnlockRequest(key=first.key, fence=first.fence))
     second = await lock_now(served, b"l", 1)
-    assert (second.key, second.fence > first.fence) == (first.key, True)
+    assert second.key == first.key
+    assert second.fence > first.fence
     await locks(served).Unlock(lock_pb2.UnlockRequest(key=first.key, fence=first.fence))
     assert keys(served, b"l/") == [b"l/1"]
-    await locks(served).Unlock(lock_pb2.UnlockRequest(key=first.key))  # deletes any key, as etcd does
+    # As in etcd, an unlock without a fence deletes the key whoever holds it, and a missing key is no error.
+    await locks(served).Unlock(lock_pb2.UnlockRequest(key=first.key))
     await locks(served).Unlock(lock_pb2.UnlockRequest(key=first.key))
     assert keys(served, b"l/") == []
 
 
 async def test_no_lease_and_no_such_lease(served: Served) -> None:
+    """As in etcd, a call without a lease gets one of 60 s. An unknown lease and an empty key are errors."""
     response = await lock_now(served, b"l", 0)
     (lease,) = served.node.machine.leases
     assert response.key == b"l/%x" % lease
@@ -113,6 +128,7 @@ async def test_a_cancelled_call_withdraws_its_key(served: Served) -> None:
     second.cancel()
     await eventually(lambda: len(served.services.watches) == 0)
     await eventually(lambda: keys(served, b"l/") == [b"l/1"])
+    # A call that reaches its deadline withdraws its key too.
     late = await failure(lock_now(served, b"l", 2, timeout=0.3))
     assert late.code() is Code.DEADLINE_EXCEEDED
     await eventually(lambda: keys(served, b"l/") == [b"l/1"])
@@ -126,6 +142,7 @@ async def test_a_call_that_is_cancelled_while_its_key_is_created_withdraws_it(se
     call.cancel()
     await eventually(lambda: served.services.counts["raftkv.v1.Lock/Lock"].failed[Code.CANCELLED])
     served.release()
+    # The first transaction creates the key, and the second withdraws it.
     await eventually(lambda: [kind for kind, _ in served.proposed].count(CommandKind.TXN) == 2 and not served.pending)
     assert keys(served, b"l/") == []
 
@@ -161,7 +178,8 @@ async def turn(served: Served, lease: int, fence: int) -> lock_pb2.LockResponse:
 
 
 async def test_a_key_that_the_client_created_keeps_its_place_when_the_call_is_cancelled(served: Served) -> None:
-    first, second = await enter(served, 1), await enter(served, 2)
+    first = await enter(served, 1)
+    second = await enter(served, 2)
     before = served.node.machine.applied_index
     assert (await turn(served, 1, first)).fence == first
     waiter = asyncio.ensure_future(turn(served, 2, second))
@@ -179,7 +197,8 @@ async def test_a_key_that_the_client_created_keeps_its_place_when_the_call_is_ca
 
 @pytest.mark.parametrize("off", [-1, 1, 1 << 40])
 async def test_a_wait_with_another_token_finds_no_key(served: Served, off: int) -> None:
-    first, second = await enter(served, 1), await enter(served, 2)
+    first = await enter(served, 1)
+    second = await enter(served, 2)
     assert first < second
     error = await failure(asyncio.wait_for(turn(served, 2, second + off), 20))
     assert trailers(error)["raftkv-error"] == "LEASE_EXPIRED"
@@ -196,7 +215,8 @@ async def test_a_lock_is_reported_only_after_a_linearizable_read(
         waiter = asyncio.ensure_future(turn(served, 1, first))
         await asyncio.sleep(0.1)
     assert not waiter.done()
-    await revoke(served, 1)  # before the waiter reads again
+    # The lease ends before the waiter repeats its read.
+    await revoke(served, 1)
     error = await failure(asyncio.wait_for(waiter, 20))
     assert trailers(error)["raftkv-error"] == "LEASE_EXPIRED"
 
@@ -221,7 +241,7 @@ async def test_a_waiter_keeps_waiting_while_there_is_no_leader(served: Served, m
 
 
 async def test_on_a_leader_the_release_makes_a_quorum_unnecessary(three: list[Served]) -> None:
-    """It was appended after the call began, so no round of heartbeats is needed to prove that this node still leads."""
+    """The release was appended and committed after the call began, which already proves that this node still leads."""
     served = three[0]
     await lock_now(served, b"l", await grant(served, 1))
     second = lock(served, b"l", await grant(served, 2))
@@ -258,6 +278,7 @@ async def test_waiters_are_bounded_and_end_when_the_node_stops(served: Served) -
     await lock_now(served, b"l", await grant(served, 1))
     second = lock(served, b"l", await grant(served, 2))
     await waiting(served, b"l", 2)
+    # A waiting call does not count among the requests in flight.
     assert served.services.inflight.requests == 0
     error = await failure(lock_now(served, b"l", await grant(served, 3)))
     assert error.code() is Code.RESOURCE_EXHAUSTED
@@ -277,11 +298,18 @@ async def test_an_election(served: Served, name: str) -> None:
     await grant(served, 0x1F)
     request = election_pb2.CampaignRequest(name=b"e", lease=0x1F, value=b"one")
     won = election_pb2.CampaignResponse.FromString(await call("Campaign", request)).leader
-    assert (won.name, won.key, won.rev, won.lease) == (b"e", b"e/1f", 2, 0x1F)
+    assert won.name == b"e"
+    assert won.key == b"e/1f"
+    assert won.rev == 2
+    assert won.lease == 0x1F
     await call("Proclaim", election_pb2.ProclaimRequest(leader=won, value=b"two"))
     told = election_pb2.LeaderResponse.FromString(await call("Leader", election_pb2.LeaderRequest(name=b"e")))
-    assert (told.kv.key, told.kv.value, told.kv.lease, told.header.revision) == (b"e/1f", b"two", 0x1F, 3)
-    request.value = b"three"  # the same lease again: the same key gets another value
+    assert told.kv.key == b"e/1f"
+    assert told.kv.value == b"two"
+    assert told.kv.lease == 0x1F
+    assert told.header.revision == 3
+    # A second campaign with the same lease only changes the key's value.
+    request.value = b"three"
     again = election_pb2.CampaignResponse.FromString(await call("Campaign", request)).leader
     assert again == won
     told = election_pb2.LeaderResponse.FromString(await call("Leader", election_pb2.LeaderRequest(name=b"e")))
@@ -327,7 +355,8 @@ async def test_observers_see_every_leader(served: Served) -> None:
     assert (await asyncio.wait_for(following, 20)).kv.value == b"one"
     await elections(served).Proclaim(election_pb2.ProclaimRequest(leader=first.leader, value=b"one more"))
     told = await asyncio.wait_for(anext(seen), 20)
-    assert (told.kv.value, told.header.revision) == (b"one more", told.kv.mod_revision)
+    assert told.kv.value == b"one more"
+    assert told.header.revision == told.kv.mod_revision
     second = asyncio.ensure_future(
         campaign(served, election_pb2.CampaignRequest(name=b"e", lease=await grant(served, 2), value=b"two"))
     )

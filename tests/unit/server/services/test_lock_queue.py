@@ -1,7 +1,14 @@
 """Lock and Campaign calls that end without an answer, and their retries for the same key.
 
-A client retries such a call at the same node or another. The key that the first call created then belongs to the retry,
-and must not be deleted. But if no call waits for a key any longer, it must not block others.
+A contender for the name "l" creates the key "l/LEASE", and the oldest key holds the lock. A call that fails or is
+cancelled *withdraws* its key, unless the key was written since. A client may retry at the same node or another, and the
+retry *adopts* the key by rewriting it. Before a call reports the lock, it *claims* the key with one more write if
+another node could still withdraw it. So a held key is never deleted, and an abandoned key blocks nobody.
+
+`served` is one real node. Several `LockQueue` objects on its state stand for several nodes. `served.hold` stops the
+node's work until `release`, `pending` counts the commands that then wait, and `failing` makes linearizable reads and,
+by default, commands fail. Each waiting call has two watches in `services.watches`. `grant` and `revoke` take lease IDs,
+`lock_now` awaits a Lock call, `lock` starts one, and `keys` lists the keys with a prefix.
 """
 
 from __future__ import annotations
@@ -23,12 +30,14 @@ from tests.support.waiting import eventually
 from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, waiting
 from tests.unit.server.served import Served, failure, trailers
 
+# A call with a value is a campaign.
 both = pytest.mark.parametrize("value", [None, b"v"], ids=["Lock", "Campaign"])
 
 
 def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     """The lock queue of another node with the same state. If `deaf`, it learns of no changes, as if it were stalled."""
-    served.node.has_applied_past = lambda mark: False  # as on a follower
+    # Like a follower, the queue must confirm each lock with a linearizable read.
+    served.node.has_applied_past = lambda mark: False
     reads = served.services._background_reads
     hub = served.services.watches
     if deaf:
@@ -43,11 +52,13 @@ def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     return LockQueue(served.node, Access(served.node), reads, quota, hub, served.services._lock_queue._leases)
 
 
-def hold(at: LockQueue, lease: int, value: bytes | None, deadline: float | None = None) -> asyncio.Task[HeldKey]:
+def start_call(at: LockQueue, lease: int, value: bytes | None, deadline: float | None = None) -> asyncio.Task[HeldKey]:
+    """Start a call for the name "l" at this queue."""
     return asyncio.ensure_future(at.acquire(Caller(at._node), b"l", lease, value, deadline))
 
 
 def transactions(served: Served) -> int:
+    """Return how many transactions the log has. Each creation, adoption, claim and withdrawal is one."""
     return [kind for kind, _ in served.proposed].count(CommandKind.TXN)
 
 
@@ -79,11 +90,12 @@ async def test_a_retry_at_the_same_node_while_the_first_call_withdraws_its_key(
 ) -> None:
     at = node_of(served)
     await grant(served, 1)
-    served.hold()  # there is no leader
-    first = hold(at, 1, value)
+    # The node commits nothing, as if it had no leader.
+    served.hold()
+    first = start_call(at, 1, value)
     await asked(served, 1)
     await cancel(first)
-    second = hold(at, 1, value)
+    second = start_call(at, 1, value)
     await asked(served, 2)
     served.release()
     held = await second
@@ -95,13 +107,14 @@ async def test_a_retry_at_the_same_node_while_the_first_call_withdraws_its_key(
 async def test_a_retry_at_another_node_while_the_first_call_withdraws_its_key(
     served: Served, value: bytes | None
 ) -> None:
-    one, other = node_of(served), node_of(served)
+    one = node_of(served)
+    other = node_of(served)
     await grant(served, 1)
     served.hold()
-    first = hold(one, 1, value)
+    first = start_call(one, 1, value)
     await asked(served, 1)
     await cancel(first)
-    second = hold(other, 1, value)
+    second = start_call(other, 1, value)
     await asked(served, 2)
     served.release()
     held = await second
@@ -111,12 +124,13 @@ async def test_a_retry_at_another_node_while_the_first_call_withdraws_its_key(
 
 @both
 async def test_a_slow_node_notices_late_that_its_client_has_gone(served: Served, value: bytes | None) -> None:
-    """Meanwhile its client waits at another node, which reports the lock as held."""
-    slow, other = node_of(served, deaf=True), node_of(served)
+    """A call is cancelled at a stalled node after its retry at another node has got the lock. The key must stay."""
+    slow = node_of(served, deaf=True)
+    other = node_of(served)
     fence = await queue_of_two(served)
-    first = hold(slow, 2, value)
+    first = start_call(slow, 2, value)
     await eventually(lambda: len(keys(served, b"l/")) == 2)
-    second = hold(other, 2, value)
+    second = start_call(other, 2, value)
     await eventually(lambda: len(served.services.watches) == 2)
     await other.release(Caller(other._node), b"l/1", fence, None)
     held = await second
@@ -129,11 +143,14 @@ async def test_a_slow_node_notices_late_that_its_client_has_gone(served: Served,
 async def test_a_failed_call_that_adopted_a_key_leaves_it_to_its_holder_at_another_node(
     served: Served, value: bytes | None
 ) -> None:
-    slow, other = node_of(served, deaf=True), node_of(served)
+    """A stalled node has written the key last, so the holder must claim the key before that node withdraws it."""
+    slow = node_of(served, deaf=True)
+    other = node_of(served)
     fence = await queue_of_two(served)
-    first = hold(other, 2, value)
+    first = start_call(other, 2, value)
     await eventually(lambda: len(served.services.watches) == 2)
-    second = hold(slow, 2, value)  # adopts the key, and waits
+    # This call adopts the key, with the third transaction, and waits.
+    second = start_call(slow, 2, value)
     await eventually(lambda: transactions(served) == 3)
     await other.release(Caller(other._node), b"l/1", fence, None)
     held = await first
@@ -144,11 +161,13 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_its_holder_at_anoth
 
 
 async def test_a_failed_call_that_adopted_a_key_leaves_it_to_a_client_that_waits_for_its_turn(served: Served) -> None:
-    slow, other = node_of(served, deaf=True), node_of(served)
+    slow = node_of(served, deaf=True)
+    other = node_of(served)
     await queue_of_two(served)
+    # The client creates its key itself, as the SDK does. The stalled node then adopts it.
     await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/2", lease=2))
     created = served.node.machine.revision
-    adopting = hold(slow, 2, None)
+    adopting = start_call(slow, 2, None)
     await eventually(lambda: transactions(served) == 2)
     waiter = asyncio.ensure_future(other.wait_for_existing_key(Caller(other._node), b"l", 2, created, None))
     await eventually(lambda: len(served.services.watches) == 2)
@@ -161,11 +180,12 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_a_client_that_waits
 
 @both
 async def test_after_failed_calls_at_two_nodes_no_key_is_left(served: Served, value: bytes | None) -> None:
-    one, other = node_of(served), node_of(served)
+    one = node_of(served)
+    other = node_of(served)
     await queue_of_two(served)
-    first = hold(one, 2, value)
+    first = start_call(one, 2, value)
     await eventually(lambda: len(served.services.watches) == 2)
-    second = hold(other, 2, value)
+    second = start_call(other, 2, value)
     await eventually(lambda: len(served.services.watches) == 4)
     await cancel(first)
     await settled(one)
@@ -181,7 +201,7 @@ async def test_after_two_failed_calls_at_one_node_no_key_is_left(served: Served,
     await grant(served, 1)
     served.hold()
     for number in (1, 2):
-        call = hold(at, 1, value)
+        call = start_call(at, 1, value)
         await asked(served, number)
         await cancel(call)
     served.release()
@@ -195,16 +215,16 @@ async def test_a_cancelled_call_does_not_withdraw_a_key_that_another_call_holds(
 ) -> None:
     at = node_of(served)
     await queue_of_two(served)
-    first = hold(at, 2, value)
+    first = start_call(at, 2, value)
     await eventually(lambda: len(served.services.watches) == 2)
-    second = hold(at, 2, value)
+    second = start_call(at, 2, value)
     await eventually(lambda: len(served.services.watches) == 4)
     await revoke(served, 1)
     held = await first
     await cancel(second)
     await settled(at)
     assert keys(served, b"l/") == [held.key]
-    again = hold(at, 2, value)  # the lock is re-entrant; this call is cancelled at once
+    again = start_call(at, 2, value)  # the lock is re-entrant; this call is cancelled at once
     await cancel(again)
     await settled(at)
     assert keys(served, b"l/") == [held.key]
@@ -217,11 +237,13 @@ async def test_a_free_lock_is_one_write_and_so_is_a_second_call_for_it(served: S
     assert transactions(served) == 1
     second = await at.acquire(Caller(at._node), b"l", 1, None, None)
     assert transactions(served) == 2
-    assert (second.key, second.create_revision) == (first.key, first.create_revision)
+    assert second.key == first.key
+    assert second.create_revision == first.create_revision
     assert second.revision == first.revision + 1
 
 
 async def test_a_key_of_another_lease_is_left_as_it_is(served: Served) -> None:
+    """The key "l/1" exists but is not attached to lease 1, so the campaign fails without writing it."""
     await grant(served, 1)
     await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/1", value=b"?"))
     error = await failure(elections(served).Campaign(election_pb2.CampaignRequest(name=b"l", lease=1, value=b"!")))
@@ -243,7 +265,7 @@ async def test_a_waiter_that_fails_says_that_it_may_have_created_its_key_and_wit
     # The deadline is over from the start, but it applies only to the read that needs a quorum.
     propose = served.node.propose
     monkeypatch.setattr(served.node, "propose", lambda kind, payload, _: propose(kind, payload, None))
-    waiter = hold(at, 2, value, asyncio.get_running_loop().time())
+    waiter = start_call(at, 2, value, asyncio.get_running_loop().time())
     await eventually(lambda: len(served.services.watches) == 2)
     with served.failing(fault, commands=False):
         await revoke(served, 1)
@@ -260,6 +282,7 @@ async def test_a_failure_after_the_grant_of_a_lease_says_that_something_may_have
     propose = served.node.propose
 
     async def once(kind: CommandKind, payload: bytes, deadline: float | None) -> object:
+        """Let every transaction time out unexecuted, but let the grant of a lease succeed."""
         if kind is CommandKind.TXN:
             raise RequestTimeout(executed="no")
         return await propose(kind, payload, deadline)
@@ -268,6 +291,7 @@ async def test_a_failure_after_the_grant_of_a_lease_says_that_something_may_have
     await grant(served, 1)
     error = await failure(lock_now(served, b"l", 1))
     assert trailers(error)["raftkv-executed"] == "no", "nothing was made for this one"
+    # For a call without a lease, the node has already granted one when the transaction fails.
     error = await failure(lock_now(served, b"l", 0))
     assert trailers(error)["raftkv-executed"] == "unknown"
     assert len(served.node.machine.leases) == 2
@@ -289,7 +313,7 @@ async def test_a_node_that_stops_leaves_the_keys_of_waiting_calls(served: Served
 
 
 async def test_the_leader_of_an_election_is_read_within_the_time_limit_of_reads(served: Served) -> None:
-    """Also without a deadline, because a waiting call counts as in flight."""
+    """A Leader call without a deadline is not retried after a timeout, because it counts as in flight meanwhile."""
     with served.failing(RequestTimeout(executed="no")):
         error = await failure(asyncio.wait_for(leader_of(served), 20))
     assert trailers(error)["raftkv-error"] == "TIMEOUT"
@@ -301,7 +325,8 @@ async def test_the_leader_is_read_only_with_a_permission_that_lasts_through_the_
     served: Served, monkeypatch: pytest.MonkeyPatch, is_allowed_first: bool
 ) -> None:
     """A large queue is read in a thread, and permissions may change meanwhile."""
-    at, is_allowed = node_of(served), is_allowed_first
+    at = node_of(served)
+    is_allowed = is_allowed_first
     read_local = at._read_local
 
     async def read_while_permissions_change(request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
@@ -347,6 +372,7 @@ async def test_long_names_are_refused_by_every_method(served: Served) -> None:
 
 
 async def test_a_name_is_in_the_request_more_than_once(served: Served) -> None:
+    """The node's transaction repeats the name, so a name of 1 MB exceeds the limit of 1.5 MiB."""
     await grant(served, 1)
     error = await failure(locks(served).Lock(lock_pb2.LockRequest(name=b"n" * 1_000_000, lease=1)))
     assert error.details() == "etcdserver: request is too large"
@@ -354,7 +380,7 @@ async def test_a_name_is_in_the_request_more_than_once(served: Served) -> None:
 
 
 async def test_an_empty_name_is_a_name(served: Served) -> None:
-    """Same as etcd."""
+    """As in etcd, the empty name is valid."""
     assert (await lock_now(served, b"", await grant(served, 1))).key == b"/1"
     request = election_pb2.CampaignRequest(name=b"", lease=1, value=b"v")
     assert (await elections(served).Campaign(request)).leader.key == b"/1"
@@ -371,6 +397,7 @@ async def test_an_empty_name_is_a_name(served: Served) -> None:
 async def test_tokens_below_zero_are_refused_by_name(
     served: Served, request_: lock_pb2.LockRequest | lock_pb2.UnlockRequest, field: str
 ) -> None:
+    """The error names the field: a negative fence, or the lease if a call has a fence but no lease."""
     await lock_now(served, b"l", await grant(served, 1))
     method = "Lock" if isinstance(request_, lock_pb2.LockRequest) else "Unlock"
     error = await failure(served.raw(f"/raftkv.v1.Lock/{method}", request_.SerializeToString()))
@@ -403,7 +430,9 @@ async def test_waiters_and_observers_are_bounded_in_bytes_and_number(served: Ser
     services.observers.bytes.limit = 10
     error = await failure(anext(aiter(elections(served).Observe(election_pb2.LeaderRequest(name=b"e" * 20)))))
     assert trailers(error)["raftkv-limit"] == "election_observers_bytes_max"
-    assert (services.waiters.calls.total, services.waiters.bytes.total, services.observers.bytes.total) == (0, 0, 0)
+    assert services.waiters.calls.total == 0
+    assert services.waiters.bytes.total == 0
+    assert services.observers.bytes.total == 0
 
 
 async def test_an_unlock_says_whether_it_released_anything(served: Served) -> None:

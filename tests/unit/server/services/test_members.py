@@ -1,4 +1,10 @@
-"""Member changes over the wire: which are refused, with etcd's texts, and which are proposed."""
+"""Member changes over the wire: which are refused, with etcd's texts, and which are proposed.
+
+`three` holds the real leader n1 and its followers n2 and n3 in virtual time. The peer URL of nN is
+http://127.0.0.N:2380. `entries` are what the test has added to a node's log. A new voter is first a learner with the
+flag `joining`, until it has caught up. `failure` returns the error of a call. `spy(owner, method, *errors)` records a
+method's calls, and makes the first ones raise the errors.
+"""
 
 from __future__ import annotations
 
@@ -34,15 +40,18 @@ def served(three: list[Served]) -> Served:
 
 @pytest.fixture
 def n2(three: list[Served]) -> int:
+    """The ID of the follower n2."""
     return three[1].node.node_id
 
 
 def changes(served: Served) -> list[tuple[ConfChangeKind, int]]:
+    """Return the (kind, member ID) of each member change that the test has added to the log."""
     entries = [entry for entry in served.entries if entry.kind is EntryKind.CONF_CHANGE]
     return [change for entry in entries for change in ConfChange.decode(entry.data).changes]
 
 
 async def replace_disk(member: Member) -> None:
+    """Restart the member on an empty disk. It answers, but may not vote until it is replaced."""
     await member.crash()
     member.disk = member.new_disk()
     member.start()
@@ -51,7 +60,9 @@ async def replace_disk(member: Member) -> None:
 
 async def test_a_new_member_joins_as_a_learner(served: Served) -> None:
     added = await served.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[NEW], name="n4"))
-    assert (added.member.name, added.member.isLearner, added.member.joining) == ("n4", True, True)
+    assert added.member.name == "n4"
+    assert added.member.isLearner is True
+    assert added.member.joining is True
     assert list(added.member.peerURLs) == [NEW]
     assert added.member in added.members
     assert len(added.members) == 4
@@ -63,7 +74,8 @@ async def test_a_new_member_joins_as_a_learner(served: Served) -> None:
 
 async def test_a_learner_stays_one_and_there_is_one_at_most(served: Served) -> None:
     added = await served.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[NEW], isLearner=True))
-    assert (added.member.isLearner, added.member.joining) == (True, False)
+    assert added.member.isLearner is True
+    assert added.member.joining is False
     another = pb.MemberAddRequest(peerURLs=["http://127.0.0.5:2380"], isLearner=True)
     error = await failure(served.cluster.MemberAdd(another))
     assert error.details() == "etcdserver: too many learner members in cluster"
@@ -72,6 +84,7 @@ async def test_a_learner_stays_one_and_there_is_one_at_most(served: Served) -> N
     assert error.details() == "etcdserver: can only promote a learner member which is in sync with leader"
 
 
+# Each row has a call, which takes the Cluster stub and the ID of n2, and the code and the text of its error.
 REFUSED: list[tuple[Callable[[Any, int], Any], Code, str]] = [
     (lambda c, _: c.MemberAdd(pb.MemberAddRequest()), Code.INVALID_ARGUMENT, "given member URLs are invalid"),
     (
@@ -143,7 +156,8 @@ async def test_two_members_do_not_get_the_same_url_at_the_same_time(
     propose = served.node.propose
 
     async def later(kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
-        await asyncio.sleep(0.1)  # the other request may be checked meanwhile
+        # During this delay, the other request could pass its check too.
+        await asyncio.sleep(0.1)
         return await propose(kind, payload, deadline)
 
     monkeypatch.setattr(served.node, "propose", later)
@@ -154,11 +168,13 @@ async def test_two_members_do_not_get_the_same_url_at_the_same_time(
 
 
 async def test_a_change_without_a_majority_says_who_is_silent(served: Served, three: list[Served], n2: int) -> None:
+    """Removing n3 would leave n1 and n2, so it is refused while n2 cannot vote."""
     remove = pb.MemberRemoveRequest(ID=three[2].node.node_id)
     await replace_disk(three[1].member)
     error = await failure(served.cluster.MemberRemove(remove))
     assert (error.code(), error.details()) == (Code.FAILED_PRECONDITION, "etcdserver: unhealthy cluster")
     await three[1].member.crash()
+    # A member without a name and client URLs counts as one that has never started.
     never_started = MemberAttributes(id=n2, peer_urls=["http://127.0.0.2:2380"])
     await served.propose(CommandKind.MEMBER_ATTR, never_started)
     await asyncio.sleep(2)
@@ -168,6 +184,7 @@ async def test_a_change_without_a_majority_says_who_is_silent(served: Served, th
 
 
 async def test_a_change_waits_for_the_one_before(served: Served, n2: int) -> None:
+    """The node retries a change while another is pending, until the caller's deadline."""
     spy(served.node.members, "change_conf", ConfChangePending("one is under way"))
     await served.cluster.MemberRemove(pb.MemberRemoveRequest(ID=n2))
     assert len(changes(served)) == 1
@@ -184,13 +201,15 @@ async def test_only_a_member_whose_store_is_lost_is_replaced(
     error = await failure(served.cluster.MemberReplace(ask))
     assert error.details() == "raftkv: n2 already votes with its current data directory, so there is nothing to replace"
     await replace_disk(three[1].member)
-    monkeypatch.setattr(automatic_changes, "_promote_learners", lambda *_: None)  # so that n4 stays a learner
+    # The joining node n4 stays a learner.
+    monkeypatch.setattr(automatic_changes, "_promote_learners", lambda *_: None)
     joiner = virtual.add(4, join=served.address)
     joiner.start()
     await asyncio.sleep(2)
     error = await failure(served.cluster.MemberReplace(ask))
     assert error.details() == "raftkv: n4 is still catching up: wait until it becomes a voter, or remove it first"
-    await joiner.crash()  # nobody waits for a member that does not run
+    # A joining member that does not run is not waited for.
+    await joiner.crash()
     await asyncio.sleep(2)
     members = (await served.cluster.MemberReplace(ask)).members
     assert [(each.isLearner, each.joining) for each in members if n2 == each.ID] == [(True, True)]
@@ -200,13 +219,16 @@ async def test_only_a_member_whose_store_is_lost_is_replaced(
 async def test_nodes_of_an_older_version_must_go_first(
     served: Served, n2: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A membership that records no data directories (`stores`) shows that an older version is still running."""
     monkeypatch.setattr(NodeApi, "conf", replace(served.node.conf, stores=()))
     error = await failure(served.cluster.MemberRemove(pb.MemberRemoveRequest(ID=n2)))
     assert "a member runs an older version of raftkv: upgrade all nodes" in str(error.details())
 
 
 async def test_a_follower_asks_the_leader_and_passes_its_answer_on(three: list[Served]) -> None:
-    served, ask = three[1], pb.MemberRemoveRequest(ID=three[2].node.node_id)
+    """A follower retries after "not leader" and after a refused connection, and relays every other result."""
+    served = three[1]
+    ask = pb.MemberRemoveRequest(ID=three[2].node.node_id)
     gone = (("raftkv-error", "NOT_LEADER"), ("raftkv-executed", "no"))
     refused = (("raftkv-error", "MEMBER_NOT_FOUND"), ("raftkv-executed", "no"))
     asked = spy(
@@ -220,14 +242,17 @@ async def test_a_follower_asks_the_leader_and_passes_its_answer_on(three: list[S
     error = await failure(served.cluster.MemberRemove(ask))
     assert (error.code(), error.details()) == (Code.NOT_FOUND, "etcdserver: member not found")
     assert [call[:2] for call in asked] == [("MemberRemove", ask.SerializeToString())] * 3
+    # The fourth attempt times out. Its outcome is unknown, so the follower does not repeat it.
     error = await failure(served.cluster.MemberRemove(ask))
     assert trailers(error)["raftkv-executed"] == "unknown"
     assert len(asked) == 4
     done = await served.cluster.MemberRemove(ask)
-    assert done.header.member_id == served.node.node_id  # otherwise the client would take this node for the leader
+    # The header names the follower, because the client would otherwise take this node for the leader.
+    assert done.header.member_id == served.node.node_id
 
 
 async def test_a_node_with_data_of_its_own_is_not_added(virtual: Cluster, served: Served, n2: int) -> None:
+    """The leader asks the node at the new URL, and rejects one of another cluster, or the removed but running n2."""
     stranger = virtual.add(4, initial_cluster_token="other")
     stranger.start()
     await served.cluster.MemberRemove(pb.MemberRemoveRequest(ID=n2))

@@ -1,4 +1,9 @@
-"""A node that is out of service refuses every call that serves data, and ends those that are open."""
+"""A node that is out of service refuses every call that serves data, and ends those that are open.
+
+`served` is one real node with a grpcio channel. `services.counts` has a key for each of its methods, and `proposed`
+lists the commands in its log. `lock_now` acquires a lock, and `lock` starts a call that waits for it. `failure` returns
+the error of a call, whose trailer "raftkv-executed" says whether it may have had an effect.
+"""
 
 from __future__ import annotations
 
@@ -13,23 +18,25 @@ from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now,
 from tests.unit.server.served import Served, failure, trailers
 
 REASON = "not a member"
+# These methods only describe the node, so they stay available, and so does its stream of activity.
 DESCRIBING = {"raftkv.v1.Maintenance/Status", "raftkv.v1.Cluster/MemberList"}
 ACTIVITY = "raftkv.v1.Activity/Follow"
+# These two names are counted like methods, but can be called only within the session stream.
 WITHIN_SESSION_STREAM = {"raftkv.v1.Session/Open", "raftkv.v1.Session/Close"}
 
 
 def go_out_of_service(served: Served) -> None:
+    """Make the node believe that it is no longer a member."""
     served.parts._admission_host.update = lambda: SimpleNamespace(serves=False, reason=REASON)
     served.parts.health.update()
 
 
 async def assert_refused(call: object, executed: str = "no") -> None:
     error = await failure(asyncio.wait_for(call, 20))
-    assert (error.code(), error.details()) == (
-        grpc.StatusCode.UNAVAILABLE,
-        f"raftkv: this node is out of service: {REASON}",
-    )
-    assert (trailers(error)["raftkv-error"], trailers(error)["raftkv-executed"]) == ("OUT_OF_SERVICE", executed)
+    assert error.code() == grpc.StatusCode.UNAVAILABLE
+    assert error.details() == f"raftkv: this node is out of service: {REASON}"
+    assert trailers(error)["raftkv-error"] == "OUT_OF_SERVICE"
+    assert trailers(error)["raftkv-executed"] == executed
 
 
 async def test_every_method_is_refused_until_the_node_is_in_service_again(served: Served) -> None:
@@ -68,16 +75,19 @@ async def test_open_streams_and_waiting_locks_end(served: Served) -> None:
     for stream in streams:
         await assert_refused(stream.read())
     await assert_refused(waiter, executed="unknown")
-    assert len(keys(served, b"l/")) == 2  # a retry at another node keeps its place
+    # The waiter's key stays, so that a retry at another node keeps its place.
+    assert len(keys(served, b"l/")) == 2
     await eventually(lambda: not len(served.services.watches))
 
 
 async def test_the_go_client_is_told_to_repeat_what_it_would_not(served: Served) -> None:
+    """etcd's Go client repeats most calls at another node only after the text "there is no connection available"."""
     go_out_of_service(served)
     metadata = (("client-api-version", "3.6"),)
     for name in ("KV/Put", "KV/Txn", "KV/Compact", "Lock/Lock", "Election/Leader", "Auth/Authenticate", "Auth/UserAdd"):
         error = await failure(served.raw(f"/raftkv.v1.{name}", b"", metadata=metadata))
         assert (error.code(), error.details()) == (grpc.StatusCode.UNAVAILABLE, "there is no connection available")
         assert REASON in trailers(error)["raftkv-reason"]
+    # The client repeats reads and streams anyway, and a defragmentation is meant for this node. They get the reason.
     for name in ("KV/Range", "Maintenance/Defragment", "Watch/Watch"):
         await assert_refused(served.raw(f"/raftkv.v1.{name}", b"", metadata=metadata))

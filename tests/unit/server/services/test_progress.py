@@ -1,4 +1,7 @@
-"""Status reports the progress of long work, which a command can then wait for."""
+"""Status reports the progress of long work, which a command can then wait for.
+
+`served` is one real node with gRPC stubs. An empty `MaintenanceProgress` means that no such work is running.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ async def test_a_hash_is_reported_and_ends_with_its_caller(served: Served, monke
     events = []
 
     def endless(*_):
+        """Stand in for the hashing of a state that is so large that the hashing never ends."""
         try:
             while True:
                 time.sleep(0.001)
@@ -43,8 +47,12 @@ async def test_a_hash_is_reported_and_ends_with_its_caller(served: Served, monke
 
 
 async def test_a_defragmentation_counts_down(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    state, stops, left = served.parts.storage.state, iter((b"a", b"b", AFTER_EVERY_KEY)), []
+    """A fake state has three parts. Before each is rewritten, `bytes_left` is the size of those that remain."""
+    state = served.parts.storage.state
+    stops = iter((b"a", b"b", AFTER_EVERY_KEY))
+    left = []
     monkeypatch.setattr(state, "size_bytes", lambda: 3 * PART_BYTES_MAX)
+    # The node must not start a defragmentation of its own.
     monkeypatch.setattr(served.node.space.tables, "check", lambda: None)
     monkeypatch.setattr(state, "next_part", lambda *_: (next(stops), 0))
     monkeypatch.setattr(state, "compact", lambda *_: left.append(served.node.space.defragmenter.bytes_left))

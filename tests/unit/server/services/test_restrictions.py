@@ -1,4 +1,13 @@
-"""Over the wire: rights that end during a call, nodes that lag, quotas, rates, and budgets."""
+"""Over the wire: rights that end during a call, nodes that lag, quotas, rates, and budgets.
+
+`served` is one real node, and `three` holds a leader and two followers in virtual time. `hold` stops a node's work
+until `release`, and `proposed` lists the (kind, payload) of the commands in its log.
+
+A `Login` is a caller with a token, or without one. `login("Put", key=...)` starts a gRPC call, and `outcome` returns OK
+or the text of the error. "Stream" is the SDK's session stream. `enable` adds root, turns authentication on, and returns
+root's login. `add_user` adds a user with a role of the same name and the password "secret of NAME". `under(prefix)` is
+the range of a prefix.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +56,7 @@ async def root(served: Served) -> Login:
 
 @pytest.fixture
 async def app(root: Login) -> Login:
+    """A user who may read and write the prefix "app/" and the key "kept"."""
     await root.add_user("app", under(b"app/"), {"key": b"kept"})
     return await root.log_in("app")
 
@@ -60,7 +70,8 @@ async def test_a_watch_ends_with_its_right_and_others_go_on(root: Login, app: Lo
     await root("Put", key=b"app/k")
     await root("Put", key=b"kept")
     ended = await stream.read()
-    assert (ended.watch_id, ended.cancel_reason) == (0, f"rpc error: code = PermissionDenied desc = {DENIED}")
+    assert ended.watch_id == 0
+    assert ended.cancel_reason == f"rpc error: code = PermissionDenied desc = {DENIED}"
     assert (await stream.read()).events[0].kv.key == b"kept"
     await root("UserDelete", name="app")
     assert (await stream.read()).cancel_reason == f"rpc error: code = Unauthenticated desc = {BAD_TOKEN}"
@@ -68,7 +79,9 @@ async def test_a_watch_ends_with_its_right_and_others_go_on(root: Login, app: Lo
 
 async def test_streams_from_before_authentication_get_nothing_more(served: Served) -> None:
     anonymous = Login(served.channel)
-    watch, session, observe = anonymous("Watch"), anonymous("Stream"), anonymous("Observe", name=b"e")
+    watch = anonymous("Watch")
+    session = anonymous("Stream")
+    observe = anonymous("Observe", name=b"e")
     await watch.write({"create_request": {"key": b"k"}})
     await session.write({"requests": PUT})
     await asyncio.gather(watch.read(), session.read(), eventually(lambda: len(served.services.watches) == 2))
@@ -89,7 +102,8 @@ async def test_a_role_disappears_under_a_holder_and_a_waiter(served: Served, roo
     await root("RoleDelete", role="app")
     assert (await failure(waiter)).details() == DENIED
     await eventually(lambda: not served.node.machine.lease_keys(2))
-    assert await app.outcome("Unlock", key=held.key) == await app.outcome("LeaseKeepAlive", ID=1) == DENIED
+    assert await app.outcome("Unlock", key=held.key) == DENIED
+    assert await app.outcome("LeaseKeepAlive", ID=1) == DENIED
     assert served.node.machine.lease_keys(1) == [held.key], "the holder relies on it until the lease ends"
 
 
@@ -107,6 +121,7 @@ async def test_a_role_disappears_under_a_holder_and_a_waiter(served: Served, roo
 async def test_a_node_that_lags_catches_up_before_it_decides(
     three: list[Served], user: str, method: str, fields: dict[str, object]
 ) -> None:
+    """A follower has missed that authentication was turned on. It accepts a valid token, and refuses others."""
     leader, lagging, _ = three
     relayed = spy(lagging.node.members, "ask_leader")
     lagging.hold()
@@ -117,7 +132,9 @@ async def test_a_node_that_lags_catches_up_before_it_decides(
     await eventually(lambda: lagging.pending or outcome.done())
     assert not lagging.node.machine.has_had_restrictions
     lagging.release()
-    assert (await outcome, lagging.node.machine.revision) == ((OK, 2) if user else (NO_USER, 1))
+    assert await outcome == (OK if user else NO_USER)
+    assert lagging.node.machine.revision == (2 if user else 1)
+    # The follower has not passed the anonymous member change on to the leader.
     assert not relayed
 
 
@@ -140,6 +157,7 @@ async def test_a_read_is_refused_if_its_permission_ends_while_it_waits_for_a_quo
 ) -> None:
     """Rule A2. A check on arrival would show the user a value that was written after the revocation."""
     assert await app.outcome(method, **fields) == OK
+    # The mock holds the read's request for a quorum back, and the test submits it after the revocation.
     with mock.patch.object(served.parts.requests, "read_with_waiter") as barrier:
         outcome = asyncio.create_task(app.outcome(method, **fields))
         await eventually(lambda: barrier.called)
@@ -152,10 +170,13 @@ async def test_a_read_is_refused_if_its_permission_ends_while_it_waits_for_a_quo
 async def test_a_write_by_certificate_may_be_overtaken_by_auth_enable(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, caller = served.node, Login(served.channel)
+    """A put that root's certificate has authorized before AuthEnable still succeeds if it is applied afterwards."""
+    node = served.node
+    caller = Login(served.channel)
     monkeypatch.setattr(Access, "caller", lambda *_: Caller(node, common_name="root"))
     await caller.add_user("root")
     assert await caller.outcome("Stream", requests=PUT) == OK
+    # The test proposes the same command again, as if it had been delayed. It writes revision 3.
     put = served.proposed[-1]
     await caller("AuthEnable")
     assert await node.propose(*put, None) == PutDone(3)
@@ -168,28 +189,35 @@ async def test_no_password_enters_the_log_and_http_clients_name_their_token(serv
 
 
 async def test_the_first_restriction_waits_for_all_members(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first role or quota needs feature level 3 on all members, because older versions would ignore it."""
     monkeypatch.setattr(restrictions, "GREETING_POLL_S", 0.0)
     monkeypatch.setattr(NodeApi, "feature_level", 2)
     caller = Login(served.channel)
     assert "older version" in await caller.outcome("RoleAdd", name="r")
     assert "older version" in await caller.outcome("QuotaSet", prefix=b"a", max_keys=1)
+    # Calls that change nothing are answered as usual.
     for level in (2, 3):
         monkeypatch.setattr(NodeApi, "feature_level", level)
         assert await caller.outcome("AuthDisable") == OK
         assert await caller.outcome("UserDelete", name="u") == "etcdserver: user name not found"
     assert not served.proposed, "an older version may still return"
     await caller("RoleAdd", name="r")
-    monkeypatch.setattr(NodeApi, "feature_level", 0)  # as after a restart while a member is down
+    # Once restrictions exist, the level no longer matters. It is 0 after a restart while a member is down.
+    monkeypatch.setattr(NodeApi, "feature_level", 0)
     await caller("RoleDelete", role="r")
 
 
 async def test_quotas(root: Login, app: Login, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The existing keys are counted in several steps.
     monkeypatch.setattr(prefix_quotas, "STEP_KEYS", 1)
     for number in range(3):
         await app("Put", key=b"app/%d" % number, value=b"12345")
     quota = (await root("QuotaSet", prefix=b"app/", max_keys=3, max_bytes=31)).quota
-    assert (quota.used_keys, quota.used_bytes) == (3, 30)
+    # Each of the three keys has five bytes, and so has its value.
+    assert quota.used_keys == 3
+    assert quota.used_bytes == 30
     await root("QuotaSet", prefix=b"other/", max_keys=1)
+    # A user sees only the quotas of prefixes to which it has access.
     assert list((await app("QuotaList")).quotas) == [quota]
     assert "max_keys" in await root.outcome("Put", key=b"app/3")
     assert "max_bytes" in await app.outcome("Put", key=b"app/0", value=b"1234567")
@@ -200,13 +228,17 @@ async def test_quotas(root: Login, app: Login, monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_quotas_show_no_part_of_a_command(served: Served) -> None:
-    anybody, machine = Login(served.channel), served.node.machine
+    """While a transaction is applied in several steps, the reported usage includes none of its three keys."""
+    anybody = Login(served.channel)
+    machine = served.node.machine
     await anybody("QuotaSet", prefix=b"app/", max_keys=9)
     txn = TxnRequest(success=[{"request_put": {"key": b"app/%d" % number}} for number in range(3)])
     group = Group(1, 1, (Command(1, CommandKind.TXN, txn.SerializeToString()),))
     machine.step_cost = 1
-    served.hold()  # the test applies the command itself, to stop at each pause
-    served.node.read_barrier = mock.AsyncMock()  # as for a read that was confirmed before the command began
+    # The test applies the command itself, so that it can stop at each pause.
+    served.hold()
+    # The reads act as if a quorum had confirmed them before the command began.
+    served.node.read_barrier = mock.AsyncMock()
     during_pauses = set()
     for _ in machine.apply_steps([(machine.applied_index + 1, 3, [group])], None, must_pause=lambda: True):
         during_pauses.add((await anybody("QuotaList")).quotas[0].used_keys)
@@ -217,7 +249,8 @@ async def test_quotas_show_no_part_of_a_command(served: Served) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("served", [{"client_bytes_per_s": 10_000}], indirect=True)
 async def test_a_watch_beyond_its_rate_is_slowed_and_loses_nothing(root: Login, app: Login) -> None:
-    stream, loop = app("Watch"), asyncio.get_running_loop()
+    stream = app("Watch")
+    loop = asyncio.get_running_loop()
     for _ in range(5):
         await stream.write({"create_request": {"key": b"app/k"}})
         await stream.read()
@@ -229,14 +262,20 @@ async def test_a_watch_beyond_its_rate_is_slowed_and_loses_nothing(root: Login, 
 
 @pytest.mark.parametrize("served", [{"client_bytes_per_s": 100}], indirect=True)
 async def test_a_user_beyond_its_bytes_is_refused_but_keeps_its_leases(root: Login, app: Login) -> None:
+    """Each user has a token bucket of 100 bytes a second, which one large message may overdraw."""
     await root("Put", key=b"app/k", value=bytes(100_000))
     assert await root.outcome("Put", key=b"app/k") == TOO_MANY
-    await app("Range", key=b"app/k")  # it has a bucket of its own, which the answer overdraws
+    # This user has a bucket of its own, which the response overdraws.
+    await app("Range", key=b"app/k")
     said = trailers(await failure(app("Range", key=b"app/k")))
-    assert (said["raftkv-limit"], said["raftkv-executed"]) == ("client_bytes_per_s", "no")
+    assert said["raftkv-limit"] == "client_bytes_per_s"
+    assert said["raftkv-executed"] == "no"
+    # Repaying 100,000 bytes takes 1000 s.
     assert 900_000 < int(said["grpc-retry-pushback-ms"]) < 1_001_000
-    assert await app.outcome("Stream", requests=PUT) == await app.outcome("Lock", name=b"app/l") == TOO_MANY
-    assert await app.outcome("Stream", requests=KEEP_ALIVE) == await app.outcome("LeaseKeepAlive") == OK
+    assert await app.outcome("Stream", requests=PUT) == TOO_MANY
+    assert await app.outcome("Lock", name=b"app/l") == TOO_MANY
+    assert await app.outcome("Stream", requests=KEEP_ALIVE) == OK
+    assert await app.outcome("LeaseKeepAlive") == OK
     assert await root.outcome("UserList") == OK
 
 
@@ -255,6 +294,7 @@ async def test_an_address_is_served_again_after_the_time_it_was_told(served: Ser
 
 @pytest.mark.parametrize("served", [{"inflight_requests_max": 4}], indirect=True)
 async def test_reads_leave_room_for_writes_and_keepalives_need_none(served: Served) -> None:
+    """Reads may take three of the four places for requests in flight, and a renewal takes none."""
     caller = Login(served.channel)
     served.hold()
     calls = [caller("Range", key=b"k") for _ in range(3)]
@@ -282,7 +322,9 @@ async def test_a_flood_of_unary_calls_reaches_the_limit_instead_of_queueing(serv
 
 
 async def test_a_budget_spreads_work_over_rounds_in_order() -> None:
-    budget, begun = Budget(10), []
+    """A budget of 10 per iteration of the loop starts five tasks that cost 2. A cancelled task is skipped."""
+    budget = Budget(10)
+    begun = []
 
     async def work(number: int) -> None:
         await budget.wait(2)
@@ -298,7 +340,9 @@ async def test_a_budget_spreads_work_over_rounds_in_order() -> None:
 
 
 def test_many_refused_callers_are_spread() -> None:
-    full, waits = Inflight(0, 0, time.monotonic, random.uniform), []
+    """A limit of 0 refuses every request. The suggested delays grow, and are equal for consecutive requests."""
+    full = Inflight(0, 0, time.monotonic, random.uniform)
+    waits = []
     for _ in range(10_000):
         try:
             full.enter(0)
@@ -310,10 +354,13 @@ def test_many_refused_callers_are_spread() -> None:
 
 def test_buckets_fill_at_their_rate_and_full_ones_are_forgotten() -> None:
     now = 0.0
+    # Each bucket holds two tokens and gains four a second. `wait_s` is the time until it has one.
     buckets = TokenBuckets(4, 2, lambda: now)
     for expected in (0.0, 0.25, 0.5):
         buckets.take("a")
-        assert (buckets.wait_s("a"), buckets.wait_s("b")) == (expected, 0.0)
+        assert buckets.wait_s("a") == expected
+        assert buckets.wait_s("b") == 0.0
+    # Each of these buckets is full again a second later, so only a bounded number is kept.
     for key in range(5_000):
         now += 1
         buckets.take(key)

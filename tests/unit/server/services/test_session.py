@@ -1,4 +1,14 @@
-"""The session stream: how the requests of a message are answered, and which limits apply."""
+"""The session stream: how the requests of a message are answered, and which limits apply.
+
+The SDK sends batches of numbered requests on one gRPC stream, and gets a response for each ID. A write that names a
+`session` and a `seq` is executed only once, and its answer is stored until `first_incomplete` passes it. An error's
+`executed` says whether the request may have had an effect.
+
+`served` is one real node at revision 1. `proposed` lists the (kind, payload) of the commands in its log. `hold` stops
+its work until `release`, and `pending` counts the requests that then wait. Within `failing(error)`, commands and
+linearizable reads fail with that error. `services.inflight` counts the admitted requests, and `inflight_reads` those of
+them that count as reads. `failure` returns the error of a call, and `spy` records a method's calls.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +42,7 @@ RANGE = pb.SESSION_METHOD_RANGE
 
 
 class Talk:
-    """The client's side of one stream."""
+    """The client's side of one stream. `answers` holds the responses by ID, and `messages` counts their batches."""
 
     def __init__(self, served: Served) -> None:
         self.call: grpc.aio.StreamStreamCall[bytes, bytes] = served.channel.stream_stream("/raftkv.v1.Session/Stream")()
@@ -67,6 +77,7 @@ async def talk(served: Served) -> AsyncIterator[Talk]:
 
 
 def put(each: int, key: bytes = b"", value: bytes | None = None, **more: Any) -> pb.SessionRequest:
+    """Return a put with the ID `each`. By default, it writes "vID" to "key/ID"."""
     value = b"v%d" % each if value is None else value
     payload = kv_pb2.PutRequest(key=key or b"key/%d" % each, value=value).SerializeToString()
     return pb.SessionRequest(id=each, method=PUT, payload=payload, **more)
@@ -90,29 +101,40 @@ async def test_a_batch_is_answered_and_its_bytes_are_proposed_as_they_came(serve
     revisions = [kv_pb2.PutResponse.FromString(answers[each].payload).header.revision for each in range(1, 301)]
     assert revisions == list(range(2, 302))
     header = kv_pb2.PutResponse.FromString(answers[1].payload).header
-    assert (header.cluster_id, header.member_id) == (served.node.cluster_id, served.node.node_id)
-    assert (header.raft_term, header.leader) == (served.parts.raft.term, served.node.node_id)
+    assert header.cluster_id == served.node.cluster_id
+    assert header.member_id == served.node.node_id
+    assert header.raft_term == served.parts.raft.term
+    assert header.leader == served.node.node_id
     assert talk.messages < 20, "what finishes in one turn leaves as one message"
 
 
 async def test_requests_that_wait_for_a_budget_count_as_in_flight(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    budget, debt = Budget(10), 1 << 60
+    """A budget limits the work that starts in one iteration of the loop. Here a huge debt holds all work back."""
+    budget = Budget(10)
+    debt = 1 << 60
     budget.try_charge(debt)
     monkeypatch.setattr(session_stream.SessionStreamHandler, "_budget_of", lambda *_: budget)
     served.services.inflight.requests_max = 4
+    # Four waiting requests fill the limit, so the fifth is rejected.
     await talk.send(put(1), put(2), put(3, timeout_ms=1), put(4))
     rejected = (await talk.ask(put(5))).error
-    assert (rejected.reason, rejected.executed, rejected.retry_after_ms) == ("TOO_MANY_REQUESTS", "no", 100)
+    assert rejected.reason == "TOO_MANY_REQUESTS"
+    assert rejected.executed == "no"
+    assert rejected.retry_after_ms == 100
+    # A cancellation makes room for request 6, and a renewal needs no room.
     await talk.send(cancelled=[2])
     await talk.send(put(6))
     assert (await talk.ask(pb.SessionRequest(id=7, method=pb.SESSION_METHOD_LEASE_KEEP_ALIVE))).payload
-    await asyncio.sleep(0.005)  # the timeout of request 3
+    # The timeout of request 3 passes.
+    await asyncio.sleep(0.005)
     assert served.proposed == []
+    # Once the debt is repaid, only the requests that were neither cancelled nor timed out are proposed.
     budget.overdraw(-debt)
     expired = (await talk.receive(6))[3].error
-    assert (expired.reason, expired.executed) == ("DEADLINE_EXCEEDED", "no")
+    assert expired.reason == "DEADLINE_EXCEEDED"
+    assert expired.executed == "no"
     assert served.proposed == [(CommandKind.PUT, put(each).payload) for each in (1, 4, 6)]
     assert served.services.inflight.requests == 0
 
@@ -127,35 +149,42 @@ async def test_every_method(served: Served, talk: Talk) -> None:
     def request(each: int, name: str, message: Any) -> pb.SessionRequest:
         return pb.SessionRequest(id=each, method=method(f"SESSION_METHOD_{name}"), payload=message.SerializeToString())
 
-    op = kv_pb2.RequestOp(request_put=kv_pb2.PutRequest(key=b"t", value=b"1"))
-    look = kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=b"k"))
-    for each, name, message, kind in (
-        (2, "RANGE", kv_pb2.RangeRequest(key=b"k"), kv_pb2.RangeResponse),
-        (3, "RANGE", kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", serializable=True), kv_pb2.RangeResponse),
-        (4, "TXN", kv_pb2.TxnRequest(success=[op]), kv_pb2.TxnResponse),
-        (5, "TXN", kv_pb2.TxnRequest(success=[look]), kv_pb2.TxnResponse),
-        (6, "DELETE_RANGE", kv_pb2.DeleteRangeRequest(key=b"t"), kv_pb2.DeleteRangeResponse),
-        (7, "LEASE_GRANT", lease_pb2.LeaseGrantRequest(ID=9, TTL=60), lease_pb2.LeaseGrantResponse),
-        (8, "LEASE_KEEP_ALIVE", lease_pb2.LeaseKeepAliveRequest(ID=9), lease_pb2.LeaseKeepAliveResponse),
-        (9, "LEASE_TIME_TO_LIVE", lease_pb2.LeaseTimeToLiveRequest(ID=9), lease_pb2.LeaseTimeToLiveResponse),
-        (10, "LEASE_REVOKE", lease_pb2.LeaseRevokeRequest(ID=9), lease_pb2.LeaseRevokeResponse),
-        (11, "COMPACT", kv_pb2.CompactionRequest(revision=3), kv_pb2.CompactionResponse),
-    ):
+    async def call(each: int, name: str, message: Any, kind: Any) -> Any:
+        """Make a call that must succeed, and return its response as a message of `kind`."""
         answer = await talk.ask(request(each, name, message))
         assert answer.WhichOneof("result") == "payload", answer
-        response: Any = kind.FromString(answer.payload)
+        response = kind.FromString(answer.payload)
         assert response.header.member_id == served.node.node_id
-        if each == 2:
-            assert response.kvs[0].value == b"v1"
-        elif each == 3:
-            assert response.count == 2
-            assert wishes[0] == (True,)
-        elif each == 5:
-            assert response.responses[0].response_range.kvs[0].key == b"k"
-        elif each == 6:
-            assert response.deleted == 1
-        elif each in (7, 8, 9):
-            assert response.TTL == 60 if each < 9 else 0 < response.TTL <= response.grantedTTL == 60
+        return response
+
+    response = await call(2, "RANGE", kv_pb2.RangeRequest(key=b"k"), kv_pb2.RangeResponse)
+    assert response.kvs[0].value == b"v1"
+    everything = kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
+    response = await call(3, "RANGE", everything, kv_pb2.RangeResponse)
+    assert response.count == 2
+    # A node with serializable readers asks the leader to tell it of commits at once.
+    assert wishes[0] == (True,)
+
+    op = kv_pb2.RequestOp(request_put=kv_pb2.PutRequest(key=b"t", value=b"1"))
+    await call(4, "TXN", kv_pb2.TxnRequest(success=[op]), kv_pb2.TxnResponse)
+    look = kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=b"k"))
+    response = await call(5, "TXN", kv_pb2.TxnRequest(success=[look]), kv_pb2.TxnResponse)
+    assert response.responses[0].response_range.kvs[0].key == b"k"
+    response = await call(6, "DELETE_RANGE", kv_pb2.DeleteRangeRequest(key=b"t"), kv_pb2.DeleteRangeResponse)
+    assert response.deleted == 1
+
+    response = await call(7, "LEASE_GRANT", lease_pb2.LeaseGrantRequest(ID=9, TTL=60), lease_pb2.LeaseGrantResponse)
+    assert response.TTL == 60
+    response = await call(
+        8, "LEASE_KEEP_ALIVE", lease_pb2.LeaseKeepAliveRequest(ID=9), lease_pb2.LeaseKeepAliveResponse
+    )
+    assert response.TTL == 60
+    question = lease_pb2.LeaseTimeToLiveRequest(ID=9)
+    response = await call(9, "LEASE_TIME_TO_LIVE", question, lease_pb2.LeaseTimeToLiveResponse)
+    assert 0 < response.TTL <= response.grantedTTL == 60
+    await call(10, "LEASE_REVOKE", lease_pb2.LeaseRevokeRequest(ID=9), lease_pb2.LeaseRevokeResponse)
+    await call(11, "COMPACT", kv_pb2.CompactionRequest(revision=3), kv_pb2.CompactionResponse)
+
     session = await open_session(talk)
     closed = await talk.ask(request(12, "CLOSE", SessionExpire(sessions=[session], proposer_term=99)))
     assert closed.WhichOneof("result") == "payload"
@@ -172,14 +201,21 @@ async def test_a_mutation_within_a_session_is_done_once(served: Served, talk: Ta
     again = await talk.ask(put(3, b"k", session=session, seq=1, first_incomplete=1))
     assert again.payload == first.payload, "the same answer, with the same revision"
     kv = kv_pb2.RangeResponse.FromString((await talk.ask(get(4, b"k"))).payload).kvs[0]
-    assert (kv.value, kv.version) == (b"v2", 2)
+    assert kv.value == b"v2"
+    assert kv.version == 2
 
 
 async def test_the_sdk_finishes_its_calls_in_a_session_full_of_large_answers(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The oldest call waits until the answers of the others fill the session. It must succeed nevertheless."""
-    submit, answer, refused = served.node.submit_with_waiter, served.parts.requests.answer, asyncio.Event()
+    """The oldest call succeeds, exactly once, although the stored answers of later calls have filled the session.
+
+    Those answers cannot be dropped while the oldest call is incomplete. The test holds that call back until the session
+    has refused another with SESSION_FULL.
+    """
+    submit = served.node.submit_with_waiter
+    answer = served.parts.requests.answer
+    refused = asyncio.Event()
 
     def held_up(waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
         if b"oldest" in payload and not refused.is_set():
@@ -247,7 +283,8 @@ async def test_a_request_that_is_too_large_is_refused_alone(served: Served, talk
     """gRPC lets it pass, because messages of the stream may be larger than a single request."""
     limit = served.node.config.max_request_bytes
     session = await open_session(talk)
-    envelope = len(put(1, value=b"").payload) + 4  # a tag and three bytes of length, which an empty value has not
+    # A large value adds a tag and three bytes of length, which an empty value does not have.
+    envelope = len(put(1, value=b"").payload) + 4
 
     def of_size(each: int, size: int) -> pb.SessionRequest:
         return put(each, value=bytes(size - envelope), session=session, seq=each, first_incomplete=1)
@@ -298,6 +335,7 @@ async def test_each_request_has_a_deadline_of_its_own(served: Served, talk: Talk
 
 async def test_cancelled_requests_are_dropped_and_not_answered(served: Served, talk: Talk) -> None:
     served.hold()
+    # Request 5 is cancelled in the message that carries it, and 77 is unknown.
     await talk.send(put(1), get(2, b"k"), get(3, b"k", range_end=b"l"), put(4), put(5), cancelled=[5])
     await eventually(lambda: served.services.inflight.requests == 4 and served.pending == 4)
     await talk.send(cancelled=[1, 2, 3, 77])
@@ -306,6 +344,7 @@ async def test_cancelled_requests_are_dropped_and_not_answered(served: Served, t
     await talk.receive(1)
     assert list(talk.answers) == [4]
     assert [kind for kind, _ in served.proposed] == [CommandKind.PUT]
+    # The ID of a cancelled request can be used again.
     await talk.ask(put(1))
     assert served.services.inflight.requests == 0
     assert served.services.inflight.bytes == 0
@@ -363,6 +402,7 @@ async def test_no_read_begins_for_a_client_that_leaves_while_others_are_under_wa
 
 
 async def test_reads_that_are_cancelled_at_once_leave_room_for_others(talk: Talk) -> None:
+    """A stream may run RANGE_READS_MAX range reads at a time. Cancelled ones must give their places back."""
     request = kv_pb2.RangeRequest(key=b"a", range_end=b"b", serializable=True).SerializeToString()
     for each in range(1, 2 * session_stream.RANGE_READS_MAX):
         await talk.send(pb.SessionRequest(id=each, method=RANGE, payload=request), cancelled=[each])
@@ -425,6 +465,7 @@ async def test_answers_that_are_not_read_hold_up_reads(
     await talk.send(*(get(each, b"big") for each in range(1, 101)))
     await eventually(lambda: read)
     await asyncio.sleep(0.3)
+    # The node has stopped at 2 MiB of unsent answers, plus what the connection's buffers have taken.
     assert read < 60, "most wait until the client reads"
     answers = await talk.receive(100)
     assert all(len(answer.payload) > 500_000 for answer in answers.values())
@@ -461,18 +502,22 @@ async def test_answers_that_are_not_read_hold_up_all_that_hold_keys(
     served: Served, talk: Talk, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await leave_unread(served, talk, kind, monkeypatch)
-    inflight, reads = served.services.inflight, served.services.inflight_reads
-    await eventually(lambda: inflight.requests == reads.requests)  # they leave the share of writes free
+    inflight = served.services.inflight
+    reads = served.services.inflight_reads
+    # The writes are done and only their responses wait, so they count as reads and leave the share of writes free.
+    await eventually(lambda: inflight.requests == reads.requests)
     assert inflight.requests > 40, "most wait until the client reads"
     answers = await talk.receive(100)
     assert all(len(answer.payload) > 500_000 for answer in answers.values())
-    assert (inflight.requests, reads.requests) == (0, 0)
+    assert inflight.requests == 0
+    assert reads.requests == 0
 
 
 @pytest.mark.slow
 async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on_reads(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Beyond the limit, the response of an executed write is replaced by an error with an unknown outcome."""
     served.services.inflight_reads.requests_max = 10
     await leave_unread(served, talk, "put", monkeypatch)
     await eventually(lambda: served.services.inflight.requests <= 10)
@@ -485,6 +530,7 @@ async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on
 async def test_answers_of_writes_that_are_not_read_give_up_their_views(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A waiting response holds a view of the state. The node may end it, as it does when the disk fills up."""
     await leave_unread(served, talk, "put", monkeypatch)
     long_reads = served.node.disk_budget.long_reads
     long_reads.end_old(math.inf)
@@ -520,7 +566,8 @@ async def test_a_node_at_its_limit_refuses(served: Served, talk: Talk) -> None:
     await talk.send(*(put(each) for each in range(1, 9)))
     answers = await talk.receive(3)
     assert {answer.error.reason for answer in answers.values()} == {"TOO_MANY_REQUESTS"}
-    assert {answer.error.retry_after_ms for answer in answers.values()} <= {100, 101, 102, 103}  # spread
+    # The suggested delay is 100 ms, plus a little that spreads the retries.
+    assert {answer.error.retry_after_ms for answer in answers.values()} <= {100, 101, 102, 103}
     assert next(iter(answers.values())).error.more["raftkv-limit"] == "inflight_requests_max"
     served.release()
     await talk.receive(8)
@@ -540,6 +587,7 @@ async def test_the_quota_refuses_writes_and_says_so(served: Served, talk: Talk) 
 async def test_without_space_a_repeated_call_still_gets_the_answer_of_an_earlier_attempt(
     served: Served, talk: Talk
 ) -> None:
+    """A retry (`perhaps_done`) of an executed call gets its stored answer, both before and during the NOSPACE alarm."""
     session = await open_session(talk)
     numbers: dict[str, Any] = {"session": session, "first_incomplete": 1}
     first = await talk.ask(put(1, seq=1, **numbers))
@@ -549,6 +597,7 @@ async def test_without_space_a_repeated_call_still_gets_the_answer_of_an_earlier
     assert served.node.machine.alarms
     assert (await talk.ask(put(4, seq=1, perhaps_done=True, **numbers))).payload == first.payload
     refused = (await talk.ask(put(5, seq=3, perhaps_done=True, **numbers))).error
-    assert (refused.reason, refused.executed) == ("NO_SPACE", "no")
+    assert refused.reason == "NO_SPACE"
+    assert refused.executed == "no"
     assert (await talk.ask(put(6, perhaps_done=True))).error.reason == "NO_SPACE", "of no session"
     assert served.node.machine.revision == 2

@@ -1,4 +1,11 @@
-"""Watch over the wire: everything etcd's clients rely on, under both service names."""
+"""Watch over the wire: everything etcd's clients rely on, under both service names.
+
+`served` is one real node with a grpcio channel, and `serve` starts one with other settings. A new node has revision 1,
+so the first put is revision 2. `services.watches` is the node's hub of all watches, and `end_streams` begins its
+shutdown. `three` holds a leader and two followers in virtual time, and `lose_leader` freezes all but `three[1]`.
+
+As in etcd, the watch ID -1 marks a refused creation, or a progress report for the whole stream.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +69,7 @@ class Watching:
         return created
 
     async def nothing(self) -> None:
+        """Assert that no response arrives within 50 ms."""
         with pytest.raises(TimeoutError):
             await self.next(0.05)
 
@@ -92,21 +100,31 @@ async def test_changes_as_they_happen(served: Served, name: str) -> None:
     await put(served, b"k", b"before")
     async with watching(served, name) as stream:
         created = await stream.create(key=b"k", prev_kv=True)
-        assert (created.watch_id, created.canceled, created.header.revision) == (0, False, 2)
+        assert created.watch_id == 0
+        assert created.canceled is False
+        assert created.header.revision == 2
         assert created.header.member_id == served.node.node_id
         assert created.header.raft_term == served.parts.raft.term > 0
         await put(served, b"other")
         await put(served, b"k", b"new")
         response = await stream.next()
-        assert (response.watch_id, response.created, response.header.revision) == (0, False, 4)
+        assert response.watch_id == 0
+        assert response.created is False
+        assert response.header.revision == 4
         (event,) = response.events
-        assert (event.type, event.kv.value, event.kv.mod_revision, event.kv.version) == (Event.PUT, b"new", 4, 2)
+        assert event.type == Event.PUT
+        assert event.kv.value == b"new"
+        assert event.kv.mod_revision == 4
+        assert event.kv.version == 2
         assert event.prev_kv.value == b"before"
         await delete(served, b"k")
         (event,) = (await stream.next()).events
         assert event.type == Event.DELETE
-        assert (event.kv.key, event.kv.mod_revision) == (b"k", 5)
-        assert (event.kv.create_revision, event.kv.version, event.kv.value) == (0, 0, b"")
+        assert event.kv.key == b"k"
+        assert event.kv.mod_revision == 5
+        assert event.kv.create_revision == 0
+        assert event.kv.version == 0
+        assert event.kv.value == b""
         assert event.prev_kv.value == b"new"
 
 
@@ -119,6 +137,7 @@ async def test_from_a_past_revision_and_from_a_future_one(served: Served) -> Non
     async with watching(served) as stream:
         created = await stream.create(key=b"k", start_revision=9)
         assert created.header.revision == 6
+        # The watch has not reached its start, so it gets neither a progress report nor the revisions 7 and 8.
         await stream.send(progress={})
         await put(served, b"k", b"early")
         await stream.nothing()
@@ -156,10 +175,13 @@ async def test_many_watches_on_a_stream(served: Served) -> None:
         assert negative.cancel_reason == "etcdserver: mvcc: required revision has been compacted"
         await put(served, b"a")
         assert {(await stream.next()).watch_id for _ in range(2)} == {0, 2}
-        await stream.send(cancel={"watch_id": 7})  # unknown: no answer
+        # The cancellation of an unknown watch gets no answer.
+        await stream.send(cancel={"watch_id": 7})
         await stream.send(cancel={"watch_id": 2})
         cancelled = await stream.next()
-        assert (cancelled.watch_id, cancelled.canceled, cancelled.cancel_reason) == (2, True, "")
+        assert cancelled.watch_id == 2
+        assert cancelled.canceled is True
+        assert cancelled.cancel_reason == ""
         assert cancelled.compact_revision == 0
         await put(served, b"b")
         assert (await stream.next()).watch_id == 1
@@ -176,13 +198,18 @@ async def test_a_compacted_start_is_created_and_then_cancelled(served: Served) -
         created = await stream.create(key=b"k", start_revision=3)
         assert not created.canceled
         cancelled = await stream.next()
-        assert (cancelled.watch_id, cancelled.canceled, cancelled.compact_revision) == (0, True, 4)
-        assert (cancelled.cancel_reason, len(cancelled.events)) == ("", 0)
-        await stream.create(key=b"k", start_revision=4)  # the compact revision itself is still complete
+        assert cancelled.watch_id == 0
+        assert cancelled.canceled is True
+        assert cancelled.compact_revision == 4
+        assert cancelled.cancel_reason == ""
+        assert len(cancelled.events) == 0
+        # The compact revision itself can still be watched.
+        await stream.create(key=b"k", start_revision=4)
         assert [event.kv.mod_revision for event in (await stream.next()).events] == [4, 5, 6]
 
 
 async def test_filters(served: Served) -> None:
+    """Filter 0 is NOPUT, and filter 1 is NODELETE. The watches get the IDs 0, 1 and 2."""
     async with watching(served) as stream:
         await stream.create(key=b"k", filters=[0])
         await stream.create(key=b"k", filters=[1])
@@ -200,16 +227,20 @@ async def test_progress_is_reported_when_asked_for_and_all_are_synced(served: Se
         await put(served, b"other")
         await stream.send(progress={})
         progress = await stream.next()
-        assert (progress.watch_id, len(progress.events), progress.header.revision) == (-1, 0, 2)
+        assert progress.watch_id == -1
+        assert len(progress.events) == 0
+        assert progress.header.revision == 2
         assert not progress.created
         assert not progress.canceled
         await put(served, b"k")
         await stream.send(progress={})
-        assert len((await stream.next()).events) == 1  # never ahead of the changes it covers
+        # The report never overtakes the changes that it covers.
+        assert len((await stream.next()).events) == 1
         assert (await stream.next()).header.revision == 3
 
 
 async def test_progress_of_a_resumed_watch(served: Served) -> None:
+    """A watch that starts at the next revision is up to date. One that starts later suppresses the report."""
     await put(served, b"k")
     async with watching(served) as stream:
         await stream.create(key=b"k", start_revision=3)
@@ -225,13 +256,17 @@ async def test_progress_is_notified() -> None:
         await stream.create(key=b"k")
         await stream.create(key=b"k", progress_notify=True)
         await put(served, b"other")
-        while (progress := await stream.next()).header.revision == 1:  # an interval may end before the put
+        # An interval may end before the put.
+        while (progress := await stream.next()).header.revision == 1:
             assert (progress.watch_id, len(progress.events)) == (1, 0)
-        assert (progress.watch_id, progress.header.revision, len(progress.events)) == (1, 2, 0)
+        assert progress.watch_id == 1
+        assert progress.header.revision == 2
+        assert len(progress.events) == 0
 
 
 @pytest.mark.slow
 async def test_a_client_that_does_not_read_and_the_node_that_stops(served: Served) -> None:
+    """A watch that is 30 MB behind costs little memory, loses no event, and does not hold up a shutdown."""
     async with watching(served) as stream:
         await stream.create(key=b"k")
         for _ in range(300):
@@ -281,7 +316,8 @@ async def test_progress_reports_do_not_pile_up_for_a_client_that_does_not_read(s
     )
     watches = watch_service._Watches(served.services.watches, buffer)
     watches.handle(WatchRequest(create_request={"key": b"k", "progress_notify": True}))
-    for _ in range(100):  # intervals
+    # Each round stands for one interval of notifications.
+    for _ in range(100):
         watches._report_progress()
     assert buffer.bytes < 250
     while list(buffer.pop()):
@@ -305,6 +341,7 @@ async def test_keys_are_bounded() -> None:
 
 
 async def test_watched_keys_are_bounded_together(served: Served) -> None:
+    # A watch of one key counts the key and the end of its range, which makes 2001 bytes for a key of 1000.
     served.services.watch_service.watches.bytes.limit = 4002
     async with watching(served) as stream:
         first = await stream.create(key=b"k" * 1000)
@@ -319,7 +356,8 @@ async def test_watched_keys_are_bounded_together(served: Served) -> None:
 
 
 async def test_without_a_leader(three: list[Served]) -> None:
-    served, wanted = three[1], (("hasleader", "true"),)
+    served = three[1]
+    wanted = (("hasleader", "true"),)
     async with watching(served, "etcdserverpb", wanted) as stream, watching(served) as patient:
         await stream.create(key=b"k")
         await patient.create(key=b"k")
@@ -334,7 +372,8 @@ async def test_without_a_leader(three: list[Served]) -> None:
 
 async def test_malformed_requests_end_the_stream(served: Served) -> None:
     async with watching(served) as stream:
-        await stream.call.write(b"")  # an unknown kind of request is ignored
+        # An unknown kind of request is ignored.
+        await stream.call.write(b"")
         await stream.create(key=b"k")
         await stream.call.write(b"\x0a\xff\xff")
         assert (await stream.end()).code() is Code.INVALID_ARGUMENT
@@ -359,14 +398,16 @@ async def test_too_many_watches(served: Served) -> None:
 async def test_a_snapshot_takes_the_place_of_the_state(three: list[Served]) -> None:
     """After a snapshot is installed, no change comes twice and none from before the start."""
     leader, served, _ = three
-    leader.parts.raft.log._cache_bytes_max = 0  # or it would send compacted entries from memory
+    # Without its cache, the leader cannot send compacted entries from memory.
+    leader.parts.raft.log._cache_bytes_max = 0
     await put(served, b"k", b"1")
     async with watching(served) as stream:
         await stream.create(key=b"k")
         await put(served, b"k", b"2")
         assert [event.kv.value for event in (await stream.next()).events] == [b"2"]
         before = served.node.machine
-        with mock.patch.object(served.parts.replica, "receive"):  # it misses entries, which the leader then drops
+        # The follower misses entries, which the leader then compacts away.
+        with mock.patch.object(served.parts.replica, "receive"):
             for value in (b"3", b"4"):
                 await put(leader, b"k", value)
             await asyncio.sleep(1)

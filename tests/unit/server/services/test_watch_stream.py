@@ -1,4 +1,9 @@
-"""When watch streams write, and in which order."""
+"""When watch streams write, and in which order.
+
+Each stream has a real `StreamBuffer` and `WatchWriter`, and all share one `WriterQueue`. In one iteration of the event
+loop, the queue lets STREAMS_AT_ONCE streams write small responses, and one stream may write TURN_BYTES. `respond`
+queues a reply without events, such as a cancellation.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from raftkv.server.watch.hub import Watcher
 STREAMS_AT_ONCE = ITERATION_BYTES // STREAM_COST_BYTES
 
 
-class Node:
+class FakeLoopAndHub:
     """A fake event loop that runs one round at a time, and the part of a hub that a buffer needs."""
 
     buffered_bytes = 0
@@ -35,8 +40,12 @@ class Node:
     def on_sink_drained(self, sink: object) -> None: ...
 
 
-class Client:
-    """A stream with one watch. It reads everything at once while `is_reading` is set."""
+class FakeStream:
+    """A gRPC stream with one watch. Its client reads everything at once while `is_reading` is set.
+
+    `charge` is the rate limit: it takes the size of a write, and returns how long the stream must pause. `tasks` holds
+    the tasks that the writer has started in order to wait.
+    """
 
     def __init__(self, node: Any, charge: Callable[[int], float] | None = None) -> None:
         self.buffer = StreamBuffer(node, node.queue.call_soon, lambda revision: b"", bytes_max=1 << 30)
@@ -67,8 +76,8 @@ class Client:
 
 
 def test_some_write_in_each_round_in_the_order_in_which_they_asked_and_without_a_task() -> None:
-    node = Node()
-    clients = [Client(node) for _ in range(2 * STREAMS_AT_ONCE + 1)]
+    node = FakeLoopAndHub()
+    clients = [FakeStream(node) for _ in range(2 * STREAMS_AT_ONCE + 1)]
     for revision in (2, 3):
         for client in clients:
             client.change(revision)
@@ -81,8 +90,8 @@ def test_some_write_in_each_round_in_the_order_in_which_they_asked_and_without_a
 
 
 def test_a_reply_passes_other_streams_but_not_its_own_events() -> None:
-    node = Node()
-    clients = [Client(node) for _ in range(2 * STREAMS_AT_ONCE)]
+    node = FakeLoopAndHub()
+    clients = [FakeStream(node) for _ in range(2 * STREAMS_AT_ONCE)]
     for client in clients:
         client.change(2)
     clients[-1].buffer.respond(2, watch_id=0, canceled=True)
@@ -92,20 +101,24 @@ def test_a_reply_passes_other_streams_but_not_its_own_events() -> None:
 
 
 def test_a_stream_that_has_much_to_send_lets_others_have_their_turn() -> None:
-    node = Node()
-    busy, other = Client(node), Client(node)
+    node = FakeLoopAndHub()
+    busy = FakeStream(node)
+    other = FakeStream(node)
     for revision in range(10):
         busy.change(revision, TURN_BYTES // 2)
     other.change(2)
     for round_ in range(1, 6):
         node.run()
-        assert (busy.revisions(), other.revisions()) == (list(range(2 * round_)), [2])
+        assert busy.revisions() == list(range(2 * round_))
+        assert other.revisions() == [2]
 
 
 @pytest.mark.parametrize("cause", ["slow client", "rate"])
 async def test_a_stream_that_must_wait_keeps_its_responses_in_the_buffer(cause: str) -> None:
-    node, pauses = Node(), [0.0, 0.001 * (cause == "rate")]
-    client = Client(node, lambda size: pauses.pop())
+    node = FakeLoopAndHub()
+    # The list is used from its end, so only the first write can exceed the rate.
+    pauses = [0.0, 0.001 if cause == "rate" else 0.0]
+    client = FakeStream(node, lambda size: pauses.pop())
     if cause == "slow client":
         client.is_reading.clear()
     client.change(2)
@@ -124,8 +137,8 @@ async def test_a_stream_that_must_wait_keeps_its_responses_in_the_buffer(cause: 
 
 
 def test_a_closed_writer_does_not_use_its_turn() -> None:
-    node = Node()
-    client = Client(node)
+    node = FakeLoopAndHub()
+    client = FakeStream(node)
     client.change(2)
     client.buffer.respond(2, watch_id=0)
     client.writer.close()
@@ -134,8 +147,9 @@ def test_a_closed_writer_does_not_use_its_turn() -> None:
 
 
 async def test_an_error_ends_only_its_own_stream() -> None:
-    node = Node()
-    broken, other = Client(node, lambda size: size / 0), Client(node)
+    node = FakeLoopAndHub()
+    broken = FakeStream(node, lambda size: size / 0)
+    other = FakeStream(node)
     broken.change(2)
     other.change(2)
     node.run()

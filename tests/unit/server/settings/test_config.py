@@ -64,11 +64,12 @@ def test_ids_are_the_same_on_every_node_whatever_the_order(tmp_path: Path) -> No
     here = config(tmp_path, initial_cluster=THREE)
     there = config(tmp_path, name="n2", listen_peer=THREE["n2"], initial_cluster=backwards)
     assert here.cluster_id == there.cluster_id
-    # Written down: an id that changed with a release would make a node refuse its own data directory.
+    # These IDs are fixed, because an ID that changed with a release would make a node refuse its own data directory.
     assert member_id("n1", "127.0.0.1:2380", "raftkv-cluster") == 13182441079986459120
     assert cluster_id({"n1": "127.0.0.1:2380", "n2": "127.0.0.1:2480"}, "raftkv-cluster") == 1450823048283149228
 
 
+# Each row has the settings, the field that the error blames, and a part of the error's text.
 WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"name": ""}, "name", "must be 1 to 63"),
     ({"name": "a b"}, "name", "must be 1 to 63"),

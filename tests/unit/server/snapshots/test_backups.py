@@ -1,4 +1,12 @@
-"""Backups in both formats, as a node streams them from a worker process or from a thread."""
+"""Backups in both formats, as a node streams them from a worker process or from a thread.
+
+If the disk has room, a worker process reads from a copy of the state, "state-0000.tmp". Otherwise a thread reads from a
+view. Either is a *reader*, for which LevelDB keeps the tables that a compaction replaces. The disk is short if less
+than RESERVE_BYTES is free.
+
+A *portable* backup is an etcd database, followed by an *appendix* with the data that etcd's format cannot hold. The
+other format is raftkv's own. `sealed` appends the SHA-256 that completes a backup file.
+"""
 
 from __future__ import annotations
 
@@ -36,23 +44,32 @@ META = SnapshotMeta(9, 2, ConfState((7,)))
 DISK_BYTES = 1 << 40
 
 
-class Node:
-    """A state of some megabytes on a disk that has `free_bytes`."""
+class FakeBackupHost:
+    """Stands in for a node's storage, around the real `Backups` and `SpaceManager`.
+
+    The state is a real LevelDB database of 4.5 MB, whose records are in `content`. The free space is `free_bytes`.
+    """
 
     def __init__(self, directory):
         driver = Driver()
         for number in range(300):
             driver.put(b"k\0%d" % (number % 70), b"v" * (number * 100))
         driver.delete(b"k\0" + b"1")
+        # These are a quota and a session's answer, which only the appendix can hold.
         driver.store.write([(b"m/quota/team", b"limits"), (b"e/a12345678", b"answered")], ())
         self.content = list(driver.store.iterate(b"", None))
-        self.directory, self.state = directory, StateStore.open(directory / "state-1", create=True)
+        self.directory = directory
+        self.state = StateStore.open(directory / "state-1", create=True)
         self.state.write(self.content, ())
         self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=self.state.view)
-        self.machine.is_unsound, self.machine.alarms, self.machine.nospace_changes = False, (), {}
-        self.free_bytes, self.tasks = DISK_BYTES, []
+        self.machine.is_unsound = False
+        self.machine.alarms = ()
+        self.machine.nospace_changes = {}
+        self.free_bytes = DISK_BYTES
+        self.tasks = []
         self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))
-        self.machine.sweeping, self.machine.size = False, SimpleNamespace(known=True, bytes=0)
+        self.machine.sweeping = False
+        self.machine.size = SimpleNamespace(known=True, bytes=0)
         config = SimpleNamespace(
             tick_ms=10, quota_backend_bytes=0, auto_compaction_mode="periodic", auto_compaction_retention=""
         )
@@ -99,11 +116,12 @@ def files_and_pipes():
 async def node(tmp_path):
     """Whatever happens in the test, the backups leave nothing behind."""
     descriptors = files_and_pipes()
-    node = Node(tmp_path / "node")
+    node = FakeBackupHost(tmp_path / "node")
     with contextlib.closing(node.state):
         yield node
         await asyncio.wait(node.tasks)
-        assert (node.files(), node.state.has_readers) == (["state-1"], False)
+        assert node.files() == ["state-1"]
+        assert node.state.has_readers is False
         assert node.budget.room() == node.free_bytes - RESERVE_BYTES
     # Only now, because an open database may keep a descriptor for each of its tables.
     await eventually(lambda: files_and_pipes() <= descriptors)
@@ -111,6 +129,7 @@ async def node(tmp_path):
 
 @pytest.fixture(params=["worker", "full disk", "no worker"])
 def producer(request, node, monkeypatch):
+    """Choose who writes the backup: a worker, or a thread because the disk is full or no process can start."""
     if request.param == "full disk":
         node.free_bytes = 0
     elif request.param == "no worker":
@@ -128,18 +147,22 @@ async def save(node, path, *, portable):
 @pytest.mark.parametrize("portable", [True, False])
 async def test_the_whole_state_comes_back_without_later_writes(node, producer, tmp_path, portable):
     async with node.backups.open(portable=portable) as stream:
-        assert node.files() == ["state-0000.tmp", "state-1"][producer != "worker" :]
+        assert node.files() == (["state-0000.tmp", "state-1"] if producer == "worker" else ["state-1"])
         node.state.write([(b"r\xff", b"later")], [node.content[-1][0]])
         (tmp_path / "backup").write_bytes(sealed(await stream.read(stream.remaining_bytes)))
     with open_any_backup(tmp_path / "backup") as backup:
         assert isinstance(backup, PortableBackup) == portable
-        assert (backup.meta, list(chain.from_iterable(backup))) == (META, node.content)
+        assert backup.meta == META
+        assert list(chain.from_iterable(backup)) == node.content
         write_snapshot(plain := io.BytesIO(), node.state, META)
-        assert backup.size < 1.5 * plain.tell()  # values are stored once
+        # Even the portable format stores each value only once.
+        assert backup.size < 1.5 * plain.tell()
 
 
 async def test_the_appendix_is_void_after_another_transaction(node, tmp_path):
+    """Once etcd has written to a portable backup, the appendix is outdated, and the file is read as etcd's alone."""
     content = bytearray((await save(node, tmp_path / "backup", portable=True)).read_bytes()[:-32])
+    # Raise the transaction ID in the database's first meta page, and correct that page's checksum.
     content[64:72] = (4).to_bytes(8, "little")
     content[72:80] = bolt._checksum(content[16:72])
     (tmp_path / "db").write_bytes(content)
@@ -156,6 +179,7 @@ async def test_a_stalled_client_keeps_no_other_backup_waiting(node, producer, tm
 
 
 async def test_a_backup_may_be_cancelled_before_its_first_byte(node, producer, tmp_path):
+    """The fixture checks that no file, reader or reservation remains."""
     task = asyncio.create_task(save(node, tmp_path / "backup", portable=True))
     while not node.state.has_readers:  # noqa: ASYNC110 - there is no event for it
         await asyncio.sleep(0)
@@ -213,6 +237,7 @@ async def check_tables(node):
 
 @pytest.mark.slow
 async def test_the_space_of_a_defragmentation_during_a_backup_comes_back_after_it(node, producer, monkeypatch):
+    """All keys are deleted during a backup. The node defragments once, and the old tables go when the backup ends."""
     monkeypatch.setattr(table_upkeep, "DEAD_MIN_BYTES", 1 << 20)
     node.state.compact()
     async with node.backups.open(portable=False):
@@ -232,11 +257,13 @@ async def test_a_backup_in_a_thread_is_preempted_only_if_its_tables_fill_the_dis
     node.state.compact()
     node.free_bytes = RESERVE_BYTES
     async with node.backups.open(portable=False) as backup:
+        # The disk fills up, but no tables are kept for the backup, so the backup continues although it is old.
         node.free_bytes = 5 << 20
         for now in (0, LONG_S):
             node.space.disk.check(now)
         await backup.read(1 << 20)
         assert node.state.has_readers
+        # Now the backup keeps 4.5 MB of replaced tables, beside only 5 MiB of free space.
         node.state.compact()
         node.space.disk.check(2 * LONG_S)
         await asyncio.wait(node.tasks)

@@ -1,4 +1,10 @@
-"""A key that has come back reaches no snapshot, backup, export or restored cluster, even before a scrub finds it."""
+"""A key that has come back reaches no snapshot, backup, export or restored cluster, even before a scrub finds it.
+
+The state stores a live key under the prefix "c", and each change as a record under "r". If LevelDB loses a deletion, an
+old entry *comes back*. The tests plant such an entry, with a real state machine (`Driver`), at three stages: while the
+history still shows the deletion, after a compaction, and after the sweep has removed the compacted records. A
+*portable* backup is in etcd's format, and a *compact* one has no history.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +44,7 @@ def state_with(entry_prefix, stage, store=None):
 
 
 def saved(path, write):
+    """Let `write` fill the file, and append the SHA-256 that completes a backup."""
     with path.open("wb") as file:
         write(file)
     path.write_bytes((data := path.read_bytes()) + hashlib.sha256(data).digest())
@@ -52,6 +59,7 @@ stages = pytest.mark.parametrize("stage", ["uncompacted", "compacted", "swept"])
 def test_a_worker_writes_neither_snapshot_nor_backup(tmp_path, stage):
     with closing(StateStore.open(tmp_path / "state", create=True)) as state, (tmp_path / "out").open("wb") as out:
         _, meta = state_with(b"c", stage, state)
+        # The worker compares this record, to be sure that its copy is of the intended moment.
         mark = (STATE_KEY, state.get(STATE_KEY))
         with closing(StateCopy(state, tmp_path / "copy")) as copy, pytest.raises(StateInconsistent, match="come back"):
             WorkerProcess().write(copy, mark, tmp_path / "snapshot", meta)
@@ -71,22 +79,28 @@ def test_no_compact_backup_is_written(tmp_path, stage):
 @stages
 @pytest.mark.parametrize("portable", [False, True])
 def test_an_earlier_backup_is_reported_and_mended_by_a_restore(tmp_path, stage, portable):
+    """A backup that already has the key can be neither inspected nor exported. A restore drops the key and says so."""
     store, meta = state_with(b"c", stage)
     file = tmp_path / "backup"
-    saved(file, plan_portable(store.view(), meta)[1]) if portable else write_backup(file, store.view(), meta)
+    if portable:
+        _, write_portable = plan_portable(store.view(), meta)
+        saved(file, write_portable)
+    else:
+        write_backup(file, store.view(), meta)
     for read in (inspect, lambda file: export(file, pytest.fail, tmp_path)):
         with pytest.raises(RestoreFailed, match=r"a deleted key has come back.*snapshot restore"):
             read(file)
     options = ("--name=n1", f"--data-dir={tmp_path / 'n1'}", "--initial-cluster=n1=127.0.0.1:1")
     code, _, error = call_raftkv("snapshot", "restore", file, *options)
-    assert (code, error.splitlines()[-1]) == (0, b"  key dropped, because it was deleted or has no value: gone")
+    assert code == 0
+    assert error.splitlines()[-1] == b"  key dropped, because it was deleted or has no value: gone"
     (path,) = (tmp_path / "n1").glob("state-*")
     with closing(StateStore.open(path, create=False)) as state:
         assert Driver(state).values() == {b"kept": b"1"}
 
 
 def test_a_swept_record_that_has_come_back_is_no_damage_and_does_not_reach_etcd(tmp_path):
-    """etcd keeps only records, and would serve the key again."""
+    """raftkv ignores a record that no live key refers to. etcd has only records, and would serve the key again."""
     store, meta = state_with(b"r", "swept")
     backup = write_backup(tmp_path / "backup", store.view(), meta)
     assert inspect(backup).keys == 1
@@ -98,6 +112,7 @@ def test_a_swept_record_that_has_come_back_is_no_damage_and_does_not_reach_etcd(
         export(backup, file.write, tmp_path)
     with (tmp_path / "stream").open("wb") as file:
         backup_format.write_backup(file.fileno(), store.view(), meta, portable=True)
+    # The stream begins with its size, which is not part of the file.
     stream = (tmp_path / "stream").read_bytes()[backup_format.SIZE.size :]
     assert inspect(saved(tmp_path / "portable", lambda file: file.write(stream))).keys == 1
     for name in ("exported", "portable"):

@@ -1,4 +1,9 @@
-"""A compacted backup has the current state and nothing else, and is checked like a full one."""
+"""A compacted backup has the current state and nothing else, and is checked like a full one.
+
+`Driver` applies requests to a real state machine in memory. Its database has the live keys under the prefix "c", their
+history under "h", the records of changes under "r", and the answers of sessions under "e/". A sweep deletes what a
+compaction has made obsolete. `sealed` appends the SHA-256 that completes a backup file.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +28,18 @@ def compacted(store):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_it_is_what_a_compaction_and_its_sweep_leave(seed):
-    driver, choose = Driver(), random.Random(seed)
+    driver = Driver()
+    choose = random.Random(seed)
     for _ in range(choose.randrange(1, 60)):
-        key, chance = b"k\0%d" % choose.randrange(8), choose.random()
+        key = b"k\0%d" % choose.randrange(8)
+        chance = choose.random()
         driver.put(key, choose.randbytes(20))
         if chance < 0.3:
             driver.delete(key)
         elif chance < 0.4:
             driver.compact(driver.machine.revision - 1)
-            driver.machine.sweep(2)  # unfinished
+            # This sweep stays unfinished.
+            driver.machine.sweep(2)
     backup = MemoryStore()
     backup.write(compacted(driver.store), ())
     driver.compact(driver.machine.revision)
@@ -43,11 +51,13 @@ def test_it_is_what_a_compaction_and_its_sweep_leave(seed):
     assert opened.values() == driver.values()
     assert opened.machine.compact_revision == opened.machine.revision == driver.machine.revision
     assert not opened.machine.sweeping
+    # The stored size would be wrong for the smaller state, so it is left out.
     assert backup.get(SIZE_KEY) is None
 
 
 @pytest.mark.parametrize("portable", [False, True])
 def test_it_is_small_and_can_be_verified_and_exported(tmp_path, portable):
+    """The backup has five values of 2 kB, but neither the 1 MB of history nor a session's answer of 100 kB."""
     driver = Driver()
     for number in range(500):
         driver.put(b"k%d" % (number % 5), bytes(2000))
@@ -55,6 +65,7 @@ def test_it_is_small_and_can_be_verified_and_exported(tmp_path, portable):
     with (tmp_path / "stream").open("wb") as file:
         meta = SnapshotMeta(driver.machine.applied_index, driver.machine.applied_term, ConfState((1,)))
         backup_format.write_backup(file.fileno(), driver.store.view(), meta, portable=portable, compact=True)
+    # The stream begins with its size, which is not part of the file.
     stream = (tmp_path / "stream").read_bytes()[backup_format.SIZE.size :]
     assert len(stream) < 100_000
     (backup := tmp_path / "backup").write_bytes(sealed(stream))
@@ -66,6 +77,7 @@ def test_a_lost_key_that_only_the_history_shows_is_found():
     driver = Driver()
     for key in (b"lost", b"kept"):
         driver.put(key, b"1")
+    # The database loses a live key, and also the count of keys that would reveal the loss.
     driver.store.write((), [b"clost", KEY_COUNT_KEY])
     with pytest.raises(StateInconsistent, match="missing"):
         compacted(driver.store)

@@ -1,4 +1,9 @@
-"""The life of the file from which a leader sends a snapshot."""
+"""The life of the file from which a leader sends a snapshot.
+
+The sender, its file and the LevelDB state are real. The free disk space and the transfer are faked. After a failed
+transfer, the file is kept for RETRY_S, counted from the next `budget.check(now)`. The disk is short if less than
+RESERVE_BYTES is free, but a snapshot that starts on a short disk may borrow from that reserve.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,12 @@ from tests.unit.storage.stores import flip, place
 
 
 class Leader:
-    """Stands in for the storage. `transfer` stands in for the follower."""
+    """Stands in for the leader's storage, around a real `SnapshotSender`."""
 
     def __init__(self, directory, state):
-        self.directory, self.state, self.free_bytes = directory, state, 1 << 40
+        self.directory = directory
+        self.state = state
+        self.free_bytes = 1 << 40
         self.machine = StateMachine(state)
         self.log = SimpleNamespace(first_index=lambda: 1)
         self.budget = DiskBudget(lambda: (self.free_bytes, 1 << 40))
@@ -43,6 +50,7 @@ class Leader:
         return 1000
 
     async def send(self, transfer):
+        """Send a snapshot, with `transfer(file)` in place of the network, and return whether that succeeded."""
         self._sender._transfer = lambda peer, file, term: transfer(file)
         self._sender.start(2, 9)
         return await self._results.get()
@@ -69,6 +77,7 @@ async def verified(file):
 async def test_a_file_that_was_damaged_before_the_retry_is_written_anew_and_then_deleted(leader):
     assert not await leader.send(broken)
     (path,) = leader.files()
+    # Flip one bit of the stored value in the file.
     flip(path, place(path, b"precious"))
     assert await leader.send(verified)
     assert leader.files() == []
@@ -90,7 +99,8 @@ async def test_a_transfer_is_preempted_when_the_disk_fills_up(leader):
         await eventually(lambda: False)
 
     assert not await leader.send(fill_disk)
-    assert (leader.files(), leader.budget.is_full) == ([], False)
+    assert leader.files() == []
+    assert leader.budget.is_full is False
 
 
 async def test_a_leader_whose_disk_counts_as_full_still_sends_a_small_snapshot(leader):
@@ -98,7 +108,8 @@ async def test_a_leader_whose_disk_counts_as_full_still_sends_a_small_snapshot(l
 
     async def transfer(file):
         leader.budget.check(1)
-        await asyncio.sleep(0.01)  # it would be interrupted here
+        # An interruption would take effect during this sleep.
+        await asyncio.sleep(0.01)
 
     leader.free_bytes = RESERVE_BYTES - 1
     leader.budget.check(0)
@@ -112,6 +123,7 @@ async def test_the_reservation_of_a_stalled_backup_keeps_no_follower_waiting(lea
 
 @pytest.mark.parametrize("free_bytes", [1 << 40, RESERVE_BYTES - 1], ids=["in a worker", "in a thread"])
 async def test_a_state_that_contradicts_itself_is_not_sent(leader, free_bytes):
+    # The database gets a live key "gone" (prefix "c") that has no record of its own.
     leader.state.write([(b"cgone", leader.state.get(b"ck"))], ())
     leader.free_bytes = free_bytes
     assert not await leader.send(verified)

@@ -1,4 +1,12 @@
-"""Snapshots between nodes over real connections. The tests also play nodes of the first release."""
+"""Snapshots between nodes over real connections. The tests also play nodes of the first release.
+
+The sender lists the blocks of its snapshot file, and the receiver asks only for those that it lacks. It keeps what has
+arrived in the folder "incoming", and finally builds a state. A node of the first release knows no lists: it gets the
+whole file in order, and acknowledges each chunk.
+
+A receiver needs twice the snapshot's size plus 64 MiB, which is half of the disk's reserve (RESERVE_BYTES). The
+*ballast* is a file that a node may delete to gain space.
+"""
 
 from __future__ import annotations
 
@@ -57,22 +65,27 @@ OldAck = first_release("SnapshotAck", 3)
 
 
 def content(seed: int = 1) -> Content:
+    """Return a state of 8000 records and about 1.7 MB, which is seven chunks."""
     random = Random(seed)
     return {b"r%06d" % number: random.randbytes(200) for number in range(8000)}
 
 
 def spooled(directory: Path, what: Content, meta: SnapshotMeta = META) -> SnapshotFile:
+    """Write a snapshot file of this state, as a leader does."""
     store = MemoryStore()
     store.write(what.items(), ())
     return SnapshotSpool(directory).create(store.view(), meta)
 
 
-class Node:
-    """A node that receives: its state, and the snapshots it got."""
+class ReceivingNode:
+    """The real `SnapshotReceiver` on a real port and disk, in a fake node in term 7 whose leader is node 1.
+
+    `has` is the node's present state. `received` holds (sender, term, index, state) for each complete snapshot.
+    """
 
     def __init__(self, directory: Path, has: Content) -> None:
         self.directory = directory
-        self.received: list[tuple[int, int, int, Content]] = []  # sender, term, index, state
+        self.received: list[tuple[int, int, int, Content]] = []
         self.state = StateStore.open(directory / "state-1", create=True)
         self.state.write(has.items(), ())
         self.free_bytes = 1 << 40
@@ -105,11 +118,11 @@ Started = Callable[[Content], Any]
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Started]:
+async def start_receiver(tmp_path: Path) -> AsyncIterator[Started]:
     nodes = []
 
-    async def start(has: Content) -> Node:
-        made = Node(tmp_path / "receiver", has)
+    async def start(has: Content) -> ReceivingNode:
+        made = ReceivingNode(tmp_path / "receiver", has)
         await made.start()
         nodes.append(made)
         return made
@@ -132,16 +145,16 @@ async def send(file: SnapshotFile, address: str, term: int = 7) -> int:
         connection.abort("the test is done")
 
 
-async def test_a_node_gets_a_state(tmp_path: Path, node: Started) -> None:
+async def test_a_node_gets_a_state(tmp_path: Path, start_receiver: Started) -> None:
     file = spooled(tmp_path / "sender", content())
-    receiver = await node({})
+    receiver = await start_receiver({})
     assert file.size <= await send(file, receiver.address) < 1.01 * file.size
     assert receiver.received == [(1, 7, 120, content())]
 
 
-async def test_a_node_that_has_most_of_it_gets_the_rest(tmp_path: Path, node: Started) -> None:
+async def test_a_node_that_has_most_of_it_gets_the_rest(tmp_path: Path, start_receiver: Started) -> None:
     file = spooled(tmp_path / "sender", content())
-    receiver = await node(content() | {b"r%06d" % number: b"older" for number in range(0, 8000, 400)})
+    receiver = await start_receiver(content() | {b"r%06d" % number: b"older" for number in range(0, 8000, 400)})
     assert await send(file, receiver.address) < 0.03 * file.size
     assert receiver.received == [(1, 7, 120, content())]
 
@@ -178,13 +191,13 @@ async def test_a_node_of_the_first_release_is_sent_all_in_order(tmp_path: Path) 
 
 
 async def test_a_node_of_the_first_release_can_send(
-    tmp_path: Path, node: Started, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, start_receiver: Started, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test is the sender. That release takes every acknowledgement for that of the last chunk, so the receiver must
     not send signs of life."""
     monkeypatch.setattr(transfer, "KEEPALIVE_INTERVAL_S", 0.001)
     file = spooled(tmp_path / "sender", content())
-    receiver = await node(content())
+    receiver = await start_receiver(content())
     connection = await dial(receiver.address, 5)
     call = connection.open(SNAPSHOT_PATH, HEADERS)
 
@@ -196,7 +209,8 @@ async def test_a_node_of_the_first_release_can_send(
         return read
 
     head = OldChunk(term=7, snapshot_id=file.snapshot_id, total_bytes=file.size, digest=file.digest)
-    head.meta.index, head.meta.term = META.index, META.term
+    head.meta.index = META.index
+    head.meta.term = META.term
     head.meta.conf.voters.extend(META.conf.voters)
     async with asyncio.timeout(60):
         call.send(head.SerializeToString())
@@ -214,9 +228,11 @@ async def test_a_node_of_the_first_release_can_send(
     assert receiver.received == [(1, 7, 120, content())]
 
 
-async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_broken_transfer_goes_on(
+    tmp_path: Path, start_receiver: Started, monkeypatch: pytest.MonkeyPatch
+) -> None:
     file = spooled(tmp_path / "sender", content())
-    receiver = await node({})
+    receiver = await start_receiver({})
     reads = 0
     read = SnapshotFile.read
 
@@ -231,6 +247,7 @@ async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypa
     with pytest.raises(SnapshotFailed, match="the sender's disk fails"):
         await send(file, receiver.address)
     assert receiver.received == []
+    # The second attempt does not repeat the four chunks that have arrived.
     assert await send(file, receiver.address) < 0.6 * file.size
     assert receiver.received == [(1, 7, 120, content())]
 
@@ -238,7 +255,7 @@ async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypa
 @pytest.mark.skipif(sys.platform == "darwin", reason="macOS has no such names")
 async def test_the_sender_learns_of_a_failure_in_a_directory_whose_name_is_not_utf_8(tmp_path: Path) -> None:
     file = spooled(tmp_path / "sender", content())
-    receiver = Node(tmp_path / os.fsdecode(b"caf\xe9"), {})
+    receiver = ReceivingNode(tmp_path / os.fsdecode(b"caf\xe9"), {})
     await receiver.start()
     try:
         with (
@@ -252,10 +269,11 @@ async def test_the_sender_learns_of_a_failure_in_a_directory_whose_name_is_not_u
 
 
 @pytest.mark.slow
-async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Path, node: Started) -> None:
+async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Path, start_receiver: Started) -> None:
     file = spooled(tmp_path / "sender", content())
-    receiver = await node({})
-    needed_bytes = (64 << 20) + 2 * file.size  # no more than 0.4.0 asks for
+    receiver = await start_receiver({})
+    # Version 0.4.0 asks for this much, and a later version must not need more.
+    needed_bytes = (64 << 20) + 2 * file.size
     receiver.free_bytes = needed_bytes - 1
     with pytest.raises(SnapshotFailed, match=f"receiving a snapshot needs {needed_bytes} free bytes"):
         await send(file, receiver.address)
@@ -266,9 +284,9 @@ async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_the_ballast_goes_only_if_the_snapshot_then_fits(tmp_path: Path, node: Started) -> None:
+async def test_the_ballast_goes_only_if_the_snapshot_then_fits(tmp_path: Path, start_receiver: Started) -> None:
     file = spooled(tmp_path / "sender", content())
-    receiver = await node({})
+    receiver = await start_receiver({})
     (ballast := receiver.directory / "ballast").write_bytes(bytes(4096))
     receiver.free_bytes = (64 << 20) + 2 * file.size - 4097
     with pytest.raises(SnapshotFailed, match="receiving a snapshot needs"):
@@ -276,14 +294,16 @@ async def test_the_ballast_goes_only_if_the_snapshot_then_fits(tmp_path: Path, n
     assert ballast.exists()
     receiver.free_bytes += 1
     await send(file, receiver.address)
-    assert (receiver.received, ballast.exists()) == ([(1, 7, 120, content())], False)
+    assert receiver.received == [(1, 7, 120, content())]
+    assert ballast.exists() is False
 
 
-async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Path, node: Started) -> None:
+async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Path, start_receiver: Started) -> None:
+    """A partial file that a node finds at its start is deleted RETRY_S after the first check of the disk."""
     part = tmp_path / "receiver" / "incoming" / f"{7:016x}-{2:016x}-{1:016x}.part"
     part.parent.mkdir(parents=True)
     part.write_bytes(b"half")
-    receiver = await node({})
+    receiver = await start_receiver({})
     receiver.budget.check(0)
     assert part.exists()
     receiver.budget.check(RETRY_S)
@@ -292,10 +312,10 @@ async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Pa
 
 @pytest.mark.slow
 async def test_a_transfer_is_preempted_when_the_disk_fills_up(
-    tmp_path: Path, node: Started, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, start_receiver: Started, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = spooled(tmp_path / "sender", content())
-    receiver = await node({})
+    receiver = await start_receiver({})
     monkeypatch.setattr(transfer, "BYTES_PER_S_MAX", 500_000)
     sending = asyncio.create_task(send(file, receiver.address))
     await eventually(lambda: any(part.stat().st_size for part in receiver.directory.glob("incoming/*.part")))
@@ -310,7 +330,8 @@ async def test_a_transfer_is_preempted_when_the_disk_fills_up(
 @pytest.fixture
 def slow_build(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threading.Event]:
     """The first event is set when the receiver begins to build a state. The second lets it continue."""
-    begun, go = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go = threading.Event()
     build = ReceivedFile.build_state_dir
 
     def wait(self: ReceivedFile, make: BuildStateFunction) -> str:
@@ -325,14 +346,15 @@ def slow_build(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, thread
 @pytest.mark.slow
 async def test_a_receiver_may_take_its_time_to_make_a_state(
     tmp_path: Path,
-    node: Started,
+    start_receiver: Started,
     monkeypatch: pytest.MonkeyPatch,
     slow_build: tuple[threading.Event, threading.Event],
 ) -> None:
+    """The receiver's keepalives hold the transfer open for longer than the sender's limit on silence."""
     monkeypatch.setattr(transfer, "SILENCE_S", 2.0)
     monkeypatch.setattr(transfer, "KEEPALIVE_INTERVAL_S", 0.02)
     begun, go = slow_build
-    receiver = await node(content())
+    receiver = await start_receiver(content())
     sending = asyncio.create_task(send(spooled(tmp_path / "sender", content()), receiver.address))
     await asyncio.to_thread(begun.wait, 30)
     await asyncio.wait((sending,), timeout=2.5)
@@ -344,10 +366,11 @@ async def test_a_receiver_may_take_its_time_to_make_a_state(
 
 @pytest.mark.slow
 async def test_a_complete_snapshot_is_kept_when_the_next_leader_sends_one(
-    tmp_path: Path, node: Started, slow_build: tuple[threading.Event, threading.Event]
+    tmp_path: Path, start_receiver: Started, slow_build: tuple[threading.Event, threading.Event]
 ) -> None:
+    """A snapshot that is being built is finished first, and is reported with the receiver's current term."""
     begun, go = slow_build
-    receiver = await node(content())
+    receiver = await start_receiver(content())
     first = asyncio.create_task(send(spooled(tmp_path / "1", content()), receiver.address))
     await asyncio.to_thread(begun.wait, 30)
     receiver.raft.term = 9
@@ -360,8 +383,10 @@ async def test_a_complete_snapshot_is_kept_when_the_next_leader_sends_one(
     assert receiver.received == [(1, 9, 120, content()), (1, 9, 130, newer)]
 
 
-async def test_a_sender_that_comes_again_takes_the_place_of_its_old_connection(tmp_path: Path, node: Started) -> None:
-    receiver = await node({})
+async def test_a_sender_that_comes_again_takes_the_place_of_its_old_connection(
+    tmp_path: Path, start_receiver: Started
+) -> None:
+    receiver = await start_receiver({})
     file = spooled(tmp_path / "sender", content())
     connection = await dial(receiver.address, 5)
     silent = connection.open(SNAPSHOT_PATH, HEADERS)
@@ -377,8 +402,8 @@ async def test_a_sender_that_comes_again_takes_the_place_of_its_old_connection(t
     assert len(receiver.received) == 1
 
 
-async def test_impossible_snapshots_are_refused_with_a_reason(tmp_path: Path, node: Started) -> None:
-    receiver = await node({})
+async def test_impossible_snapshots_are_refused_with_a_reason(tmp_path: Path, start_receiver: Started) -> None:
+    receiver = await start_receiver({})
     file = spooled(tmp_path / "sender", content())
     file.snapshot_id = b"../../x"
     with pytest.raises(SnapshotFailed, match="is not a valid id for a snapshot"):

@@ -1,4 +1,9 @@
-"""Computations on snapshots in a process of their own."""
+"""Computations on snapshots in a process of their own.
+
+`WorkerProcess.write` turns a copy of a state's files into a snapshot file, and `build` turns such a file into a state.
+MARK is a record that the worker must find in the copy, as proof that the copy is of the intended moment. A copy has
+LevelDB's write-ahead log as "*.log.whole".
+"""
 
 from __future__ import annotations
 
@@ -79,7 +84,8 @@ def test_without_a_process_the_state_is_built_here(
     monkeypatch.setattr(sys, "executable", str(tmp_path / "no-python"))
     with closing(StateCopy(state, tmp_path / "copy")) as copy, pytest.raises(WorkerFailed, match="no-python"):
         WorkerProcess().write(copy, MARK, tmp_path / "file", META)
-    assert WorkerProcess().build(tmp_path / "part", tmp_path / "state-2") == (META, digest)  # in this process
+    # Unlike writing, building falls back to this process.
+    assert WorkerProcess().build(tmp_path / "part", tmp_path / "state-2") == (META, digest)
 
 
 def test_an_ended_worker_does_no_more_work(tmp_path: Path, state: StateStore) -> None:
@@ -102,7 +108,7 @@ def test_an_ended_worker_does_no_more_work(tmp_path: Path, state: StateStore) ->
 
 @pytest.mark.slow
 async def test_a_cancelled_wait_ends_the_process(tmp_path: Path, state: StateStore) -> None:
-    """The process would never end by itself: it reads from a pipe that is never written."""
+    """The worker reads from a pipe that is never written, so the cancelled call can return only by ending it."""
     apart = WorkerProcess()
     with closing(StateCopy(state, tmp_path / "copy")) as copy:
         (log,) = copy.directory.glob("*.log.whole")
@@ -120,7 +126,7 @@ async def test_a_cancelled_wait_ends_the_process(tmp_path: Path, state: StateSto
 
 
 def test_the_process_ends_with_the_one_that_started_it(tmp_path: Path) -> None:
-    """Its stdin ends then. The work would never end by itself: it reads from a pipe that is never written."""
+    """A worker kills itself when its stdin closes. Its work would never end, because it reads from an empty pipe."""
     os.mkfifo(tmp_path / "000003.log.whole")
     command = (sys.executable, "-m", "raftkv.server.snapshots.writing_worker", "write")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:

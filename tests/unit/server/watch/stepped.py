@@ -1,4 +1,7 @@
-"""A hub whose event loop and threads run only on request, and a client that checks what it gets."""
+"""The real watch hub, state machine and stream buffers, with a fake event loop and fake threads.
+
+Nothing runs until a test asks for it, so each test chooses the order of writes, callbacks and reads.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +61,7 @@ class Steps:
         self.now = end
 
     def step(self) -> bool:
+        """Run one callback, and advance the clock to it if necessary. Return False if there is none."""
         if not self.due and not self.later:
             return False
         if not self.due:
@@ -70,8 +74,12 @@ class Steps:
         return True
 
 
-class Node:
-    """A state machine, a hub, and fake threads that work only on request."""
+class SteppedHub:
+    """A real hub on a real state machine in memory, whose loop (`steps`) and threads (`jobs`) run only on request.
+
+    A watch that is at most `loop_revisions_max` revisions behind is served on the loop, and any other by a job.
+    `faults` holds the hub's fatal errors, and `watched` its reports of whether it has any watch.
+    """
 
     def __init__(self, loop_revisions_max: int = 4) -> None:
         self.machine = StateMachine(MemoryStore())
@@ -94,6 +102,7 @@ class Node:
         return job
 
     def apply(self, *requests: Any) -> None:
+        """Apply the requests as one log entry, and let the hub deliver their changes."""
         commands = tuple(Command(1, KINDS[type(each)], each.SerializeToString()) for each in requests)
         self.machine.apply(self.machine.applied_index + 1, 1, [Group(1, 1, commands)])
         self.hub.deliver_changes()
@@ -102,6 +111,7 @@ class Node:
         self.apply(PutRequest(key=key, value=value))
 
     def run_job(self) -> None:
+        """Run the oldest read that the hub has handed to a thread, if there is one."""
         if self.jobs:
             job, read, reader = self.jobs.pop(0)
             try:
@@ -116,15 +126,19 @@ class Node:
         self.hub.deliver_changes()
 
     def settle(self) -> None:
+        """Run callbacks and jobs until none is left."""
         while self.steps.step() or self.jobs:
             self.run_job()
         assert self.faults == []
 
 
-class Client:
-    """A client's stream with one or more watches, which decodes the responses."""
+class CheckingStream:
+    """A client's stream, whose real buffer is full at `bytes_max`. Its watches get the IDs 0, 1, 2 and so on.
 
-    def __init__(self, node: Node, bytes_max: int = 1 << 20) -> None:
+    `events` holds what each watch has read, and `compacted` the compact revision of each cancelled watch.
+    """
+
+    def __init__(self, node: SteppedHub, bytes_max: int = 1 << 20) -> None:
         self.node = node
         self.buffer = StreamBuffer(
             node.hub,
@@ -146,6 +160,7 @@ class Client:
         return watch
 
     def read(self, responses_max: int = 1 << 30) -> None:
+        """Take responses from the buffer, join their fragments, and check the order of their events."""
         for _ in range(responses_max):
             parts = [WatchResponse.FromString(raw) for raw in map(bytes, self.buffer.pop())]
             if not parts:

@@ -1,7 +1,14 @@
-"""The hub against a model: random histories, compactions, snapshots, slow readers and chunks read in a thread.
+"""The watch hub against a model, and its limits on memory and time.
 
 Every watch must get exactly the events of its range from its start on, in order and with whole revisions, or be told
-the compact revision (rules W1 to W7).
+the compact revision (rules W1 to W7). A watch whose buffer is full falls behind, and later catches up from the history.
+While writes arrive, the hub pauses for PAUSE_S after each SLICE_BYTES of history.
+
+`SteppedHub` is the real hub on a real state machine at revision 1. `apply` applies one log entry. `steps.step` runs one
+callback of the fake loop, `run_job` runs one read of the fake threads, and `settle` runs both until nothing is left.
+`install` replaces the state by a snapshot of itself. A `CheckingStream` is a client's stream with a buffer of
+`bytes_max`, whose watches get the IDs 0, 1, 2 and so on. Its `read` fills `responses`, `events` by watch ID, and
+`compacted`, the compact revision of each cancelled watch.
 """
 
 from __future__ import annotations
@@ -35,7 +42,7 @@ from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, groups_in_context
 from raftkv.state.index.encoded import varint
 from raftkv.state.keys import key_interval, prefix_end
 from raftkv.state.mvcc import Reader
-from tests.unit.server.watch.stepped import Client, Node
+from tests.unit.server.watch.stepped import CheckingStream, SteppedHub
 
 KEYS = [b"a", b"a/1", b"a/2", b"a\xff", b"a\xff\xff", b"b", b"b\0", b"c"]
 RANGES = [
@@ -73,9 +80,9 @@ moves = st.one_of(
 
 
 class Expected:
-    """The events that a watch must get."""
+    """What the model knows of a watch: its first revision, its options, and whether it is still wanted."""
 
-    def __init__(self, client: Client, watch_id: int, start: int, options: dict[str, bool]) -> None:
+    def __init__(self, client: CheckingStream, watch_id: int, start: int, options: dict[str, bool]) -> None:
         self.client = client
         self.watch_id = watch_id
         self.start = start
@@ -83,18 +90,22 @@ class Expected:
         self.alive = True
 
 
-def play(node: Node, clients: list[Client], expected: list[Expected], move: str, what: Any) -> None:
+def play(node: SteppedHub, clients: list[CheckingStream], expected: list[Expected], move: str, what: Any) -> None:
+    """Carry out one of the `moves`, whose argument is `what`."""
     machine = node.machine
     if move == "apply":
         node.apply(*what)
-    elif move == "apply_compact":  # in one apply: the write is already compacted when the hub learns of it
+    elif move == "apply_compact":
+        # The entry compacts its own first write, before the hub learns of that write.
         node.apply(what, PutRequest(key=b"c"), CompactionRequest(revision=machine.revision + 1))
     elif move == "compact":
         node.apply(CompactionRequest(revision=machine.revision - what))
     elif move == "sweep":
         machine.sweep(what)
     elif move == "watch":
-        client, (key, range_end), offset = clients[what[0]], what[1], what[2]
+        client_number, (key, range_end), offset = what
+        client = clients[client_number]
+        # The offset from the current revision also selects the options.
         start = 0 if offset == 0 else max(1, machine.revision + offset)
         options = {"prev_kv": offset % 2 == 0, "no_put": offset % 5 == 1, "no_delete": offset % 5 == 2}
         watch = client.watch(key, range_end, start_revision=start, **options)
@@ -128,7 +139,8 @@ def matches(event: Event, watch: Watcher, options: dict[str, bool]) -> bool:
 @settings(max_examples=500, deadline=None)
 def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: int, cost_max: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        if cost_max:  # ordinary revisions are then sorted out in steps, and packed
+        if cost_max:
+            # With these low limits, small revisions take the paths that are meant for very large ones.
             for name in ("READ_COST_MAX", "SORTING_STEP_COST", "LOOP_COST_MAX"):
                 patch.setattr(hub, name, cost_max)
             patch.setattr(history, "THREAD_COST_MAX", cost_max)
@@ -137,14 +149,16 @@ def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: in
 
 
 def check_watches(script: list[tuple[str, Any]], bytes_max: int) -> None:
-    node = Node()
+    """Play the script, let all clients read to the end, and compare each watch's events with all that happened."""
+    node = SteppedHub()
     # The first client is slow and has hardly any room; the last one reads nothing before the end.
-    clients = [Client(node, bytes_max), Client(node), Client(node, bytes_max)]
+    clients = [CheckingStream(node, bytes_max), CheckingStream(node), CheckingStream(node, bytes_max)]
     expected: list[Expected] = []
     past: list[Event] = []
     for move, what in script:
         before = node.machine.revision
         play(node, clients, expected, move, what)
+        # Record the new events for the model. The reader may look behind a compaction, because no sweep has run since.
         reader = node.machine.reader()
         reader.compact_revision = min(reader.compact_revision, before)
         if node.machine.revision > before:
@@ -158,14 +172,18 @@ def check_watches(script: list[tuple[str, Any]], bytes_max: int) -> None:
     assert node.hub.behind_count == 0
     assert node.hub.buffered_bytes == 0
     for each in expected:
-        client, watch = each.client, each.client.watches[each.watch_id]
+        client = each.client
+        watch = each.client.watches[each.watch_id]
         seen = client.events[each.watch_id]
         wanted = [e for e in past if e.kv.mod_revision >= each.start and matches(e, watch, each.options)]
-        for event, want in zip(seen, wanted, strict=False):  # W1, W2, W3, W6: the first of the events that it must get
-            assert (event.type, event.kv) == (want.type, want.kv)
+        # The events seen are the first ones of those wanted (W1, W2, W3, W6).
+        for event, want in zip(seen, wanted, strict=False):
+            assert event.type == want.type
+            assert event.kv == want.kv
             if each.options["prev_kv"] and event.HasField("prev_kv"):
                 assert event.prev_kv == want.prev_kv
-            elif each.options["prev_kv"] and want.HasField("prev_kv"):  # W7: absent only where it is compacted
+            elif each.options["prev_kv"] and want.HasField("prev_kv"):
+                # A previous value may be missing only if it is compacted (W7).
                 assert event.kv.mod_revision - 1 < node.machine.compact_revision
             assert each.options["prev_kv"] or not event.HasField("prev_kv")
         assert len(seen) <= len(wanted)
@@ -183,7 +201,7 @@ def check_watches(script: list[tuple[str, Any]], bytes_max: int) -> None:
 @given(st.sampled_from(RANGES), st.sampled_from([*KEYS, b"a\xff0", b"zz", b"\xff", b"\0"]))
 def test_the_matcher_finds_the_watches_of_a_key(pair: tuple[bytes, bytes], key: bytes) -> None:
     start, stop = key_interval(*pair)
-    watch = Watcher(Client(Node()).buffer, start, stop, 0, False, (False, False))
+    watch = Watcher(CheckingStream(SteppedHub()).buffer, start, stop, 0, False, (False, False))
     matcher = Matcher((watch,))
     inside = start <= key and (stop is None or key < stop)
     assert list(matcher.match(key)) == ([watch] if inside else [])
@@ -195,7 +213,9 @@ def test_the_matcher_finds_the_watches_of_a_key(pair: tuple[bytes, bytes], key: 
 
 @given(st.lists(st.sampled_from(RANGES), max_size=5), st.sampled_from([*KEYS, b"a\xff0", b"zz"]))
 def test_many_ranges(pairs: list[tuple[bytes, bytes]], key: bytes) -> None:
-    watches = [Watcher(Client(Node()).buffer, *key_interval(*pair), 0, False, (False, False)) for pair in pairs]
+    watches = [
+        Watcher(CheckingStream(SteppedHub()).buffer, *key_interval(*pair), 0, False, (False, False)) for pair in pairs
+    ]
     matcher = Matcher(watches)
     expected = [watch for watch in watches if watch.key <= key and (watch.stop is None or key < watch.stop)]
     assert set(matcher.match(key)) == set(expected)
@@ -208,18 +228,20 @@ def test_many_ranges(pairs: list[tuple[bytes, bytes]], key: bytes) -> None:
 
 @pytest.mark.parametrize("prefix", [b"", b"a", b"a/", b"a\xff", b"\xff"])
 def test_prefixes(prefix: bytes) -> None:
+    """The range of a prefix is recognized as that prefix, except for 0xff, whose range has no end."""
     start, stop = key_interval(prefix or b"\0", prefix_end(prefix))
     assert equivalent_prefix(start, stop) == (prefix if prefix != b"\xff" else None)
 
 
 @pytest.mark.parametrize("number", [0, 1, 127, 128, 300, 2**31, 2**63 - 1, -1, -(2**63)])
 def test_varints_are_those_of_protobuf(number: int) -> None:
+    # The byte 0x10 is the tag of `watch_id`.
     assert WatchResponse.FromString(b"\x10" + varint(number)).watch_id == number
 
 
 def test_a_client_that_does_not_read_costs_its_buffer_and_misses_nothing() -> None:
-    node = Node(loop_revisions_max=10)
-    client = Client(node, bytes_max=10_000)
+    node = SteppedHub(loop_revisions_max=10)
+    client = CheckingStream(node, bytes_max=10_000)
     client.watch(b"k")
     for number in range(1000):
         node.put(b"k", b"%04d" % number + bytes(1000))
@@ -232,9 +254,9 @@ def test_a_client_that_does_not_read_costs_its_buffer_and_misses_nothing() -> No
 
 
 def test_a_slow_watch_is_cancelled_when_its_next_revision_is_compacted() -> None:
-    """The next revision of a slow watch was compacted, so the watch must not continue."""
-    node = Node()
-    client = Client(node, bytes_max=1)
+    """The buffer takes only revision 2. Revision 3 is compacted meanwhile, so the watch must not continue."""
+    node = SteppedHub()
+    client = CheckingStream(node, bytes_max=1)
     client.watch(b"k")
     for _ in range(5):
         node.put(b"k")
@@ -248,12 +270,13 @@ def test_a_slow_watch_is_cancelled_when_its_next_revision_is_compacted() -> None
 
 def test_all_streams_together_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.server.watch.buffers.BUFFERED_BYTES_MAX", 50_000)
-    node = Node()
-    clients = [Client(node) for _ in range(20)]
+    node = SteppedHub()
+    clients = [CheckingStream(node) for _ in range(20)]
     for client in clients:
         client.watch(b"k")
     for _ in range(100):
         node.put(b"k", bytes(1000))
+    # Each stream may exceed the common limit by one event.
     assert node.hub.buffered_bytes <= 50_000 + 20 * 1100
     assert all(client.buffer.bytes for client in clients), "each gets something"
     for _ in range(300):
@@ -265,16 +288,17 @@ def test_all_streams_together_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_clients_that_catch_up_and_never_read_are_bounded_together() -> None:
     """Each watch begins separately and in the past, so no two share the bytes they hold."""
-    node = Node(loop_revisions_max=64)
+    node = SteppedHub(loop_revisions_max=64)
     for number in range(300):
         node.put(b"k", b"%03d" % number + bytes(1000))
-    clients = [Client(node, STREAM_BYTES_MAX) for _ in range(300)]
+    clients = [CheckingStream(node, STREAM_BYTES_MAX) for _ in range(300)]
     for client in clients:
         client.watch(b"k", start_revision=2)
         node.settle()
     assert node.hub.buffered_bytes > BUFFERED_BYTES_MAX // 2
     assert node.hub.buffered_bytes <= BUFFERED_BYTES_MAX + len(clients) * (RESPONSE_BYTES_MAX + 1100)
-    last = clients[-1]  # it reads, and gets changes although the others do not
+    # The last client reads, and gets its changes although the others do not.
+    last = clients[-1]
     for _ in range(100):
         last.read()
         node.settle()
@@ -285,11 +309,15 @@ def test_clients_that_catch_up_and_never_read_are_bounded_together() -> None:
 def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once(
     response_cost: int, sharing: int
 ) -> None:
-    """Otherwise a thousand watches that catch up would use all of the event loop's time, and puts would wait."""
-    node = Node(loop_revisions_max=1_000)
+    """Two hundred watches catch up on the same 52 kB. Without pauses, they would keep puts waiting.
+
+    Over gRPC, shared events count only a sixteenth of their size. The gateway converts them for each stream, so they
+    count in full.
+    """
+    node = SteppedHub(loop_revisions_max=1_000)
     for number in range(50):
         node.put(b"k", b"%03d" % number + bytes(1000))
-    clients = [Client(node) for _ in range(200)]
+    clients = [CheckingStream(node) for _ in range(200)]
     for client in clients:
         client.buffer.response_cost = response_cost
         client.watch(b"k", start_revision=2)
@@ -303,7 +331,8 @@ def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once(
         )
     assert node.hub.buffered_bytes > 0.08 / PAUSE_S * sharing * SLICE_BYTES / 2, "and not much less"
     assert node.hub.behind_count
-    node.steps.run(BUSY_AFTER_WRITE_S + 2 * PAUSE_S)  # there are no more writes
+    # The writes have stopped, so the pauses end.
+    node.steps.run(BUSY_AFTER_WRITE_S + 2 * PAUSE_S)
     node.steps.run(0.0)
     assert node.hub.behind_count == 0
     for client in clients:
@@ -312,11 +341,12 @@ def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once(
 
 
 def test_the_longer_a_watch_is_unsynced_the_shorter_are_the_pauses() -> None:
-    """Otherwise readers that could keep up with the writes would never catch up, because of the pauses."""
+    """With a fixed pause, a client that is fast enough for the writes might never catch up."""
     now = 0.0
     pacer = HistoryPacer(lambda: now)
 
     def pause_s() -> float:
+        """Deliver one slice during writes, and return the pause that follows."""
         pacer.on_write()
         pacer.set_any_unsynced(True)
         pacer.count_delivered(SLICE_BYTES)
@@ -337,14 +367,15 @@ def test_the_longer_a_watch_is_unsynced_the_shorter_are_the_pauses() -> None:
 
 
 def test_a_watch_that_has_nearly_caught_up_does_not_wait_for_those_far_behind() -> None:
-    node = Node(loop_revisions_max=64)
+    node = SteppedHub(loop_revisions_max=64)
     for number in range(2_000):
         node.put(b"k", b"%04d" % number + bytes(1000))
-    far = [Client(node) for _ in range(20)]
+    far = [CheckingStream(node) for _ in range(20)]
     for number, client in enumerate(far):
         client.watch(b"k", start_revision=2 + 70 * number)
-    near = Client(node)
+    near = CheckingStream(node)
     near.watch(b"k", start_revision=node.machine.revision - 3)
+    # Within four steps, the near watch gets its backlog of four revisions and at least one new one.
     for _ in range(4):
         node.put(b"k")
         node.steps.step()
@@ -369,8 +400,9 @@ def test_a_watch_that_has_nearly_caught_up_does_not_wait_for_those_far_behind() 
 
 
 def test_fragments() -> None:
-    node = Node()
-    client = Client(node)
+    """A revision of 3 MB is split at 2 MiB for the watch that accepts fragments, and stays whole for the other."""
+    node = SteppedHub()
+    client = CheckingStream(node)
     client.watch(b"\0", b"\0", fragment=True)
     client.watch(b"\0", b"\0")
     puts = [RequestOp(request_put=PutRequest(key=b"%02d" % number, value=bytes(300_000))) for number in range(10)]
@@ -381,15 +413,20 @@ def test_fragments() -> None:
     assert [len(part.events) for part in parts] == [6, 4]
     assert all(len(raw) < 2 * 1024 * 1024 for raw in raws)
     assert {part.header.revision for part in parts} == {2}
-    node.settle()  # the first left no room for the second
+    # The first watch's response had filled the buffer, so the second watch is served only now.
+    node.settle()
     (whole,) = (WatchResponse.FromString(raw) for raw in map(bytes, client.buffer.pop()))
-    assert (len(whole.events), whole.fragment, whole.watch_id) == (10, False, 1)
+    assert len(whole.events) == 10
+    assert whole.fragment is False
+    assert whole.watch_id == 1
 
 
 def test_many_changes_for_many_watches_are_delivered_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node()
+    """A deletion of 500 keys for 200 watches is too much for one step of the loop, so it is delivered in slices."""
+    node = SteppedHub()
     node.apply(*(PutRequest(key=b"a/%d" % number) for number in range(500)))
-    clients, idle = [Client(node) for _ in range(200)], Client(node)
+    clients = [CheckingStream(node) for _ in range(200)]
+    idle = CheckingStream(node)
     for client in clients:
         client.watch(b"a/", b"a0")
     bystander = idle.watch(b"b")
@@ -408,9 +445,10 @@ def test_many_changes_for_many_watches_are_delivered_in_steps(monkeypatch: pytes
 
 
 def test_a_compaction_during_a_large_delivery_spares_the_watches_of_other_keys() -> None:
-    node = Node()
+    """The hub is still looking through a large deletion when it is compacted. An unaffected watch must survive."""
+    node = SteppedHub()
     node.apply(*(PutRequest(key=b"a/%d" % number) for number in range(7000)))
-    client = Client(node)
+    client = CheckingStream(node)
     client.watch(b"b")
     node.apply(DeleteRangeRequest(key=b"a/", range_end=b"a0"))
     node.apply(PutRequest(key=b"c"), PutRequest(key=b"c"), CompactionRequest(revision=node.machine.revision + 2))
@@ -418,13 +456,17 @@ def test_a_compaction_during_a_large_delivery_spares_the_watches_of_other_keys()
     node.put(b"b")
     node.settle()
     client.read()
-    assert (len(client.events[0]), client.compacted) == (1, {})
+    assert len(client.events[0]) == 1
+    assert client.compacted == {}
 
 
 def test_a_large_change_waits_for_room_and_holds_up_no_other_watch() -> None:
-    node, room = Node(), []
+    """`_make_room` says whether the node has memory for a large response. It has none until `room` is filled."""
+    node = SteppedHub()
+    room = []
     node.hub._make_room = lambda size: bool(room)
-    waiting, other = Client(node), Client(node)
+    waiting = CheckingStream(node)
+    other = CheckingStream(node)
     waiting.watch(b"a")
     node.put(b"a", bytes(1 << 20))
     node.put(b"b")
@@ -433,7 +475,8 @@ def test_a_large_change_waits_for_room_and_holds_up_no_other_watch() -> None:
     node.run_job()
     node.steps.run(1)
     other.read()
-    assert (waiting.buffer.bytes, len(other.events[0])) == (0, 1)
+    assert waiting.buffer.bytes == 0
+    assert len(other.events[0]) == 1
     room.append(True)
     node.settle()
     waiting.read()
@@ -441,18 +484,23 @@ def test_a_large_change_waits_for_room_and_holds_up_no_other_watch() -> None:
 
 
 def test_a_stream_that_holds_the_room_is_preempted() -> None:
-    node, asked = Node(), []
-    node.hub._revision_bytes_max, node.hub.buffered_bytes = 32 << 20, 60 << 20
+    """The hub calls `_make_room`, which ends stalled streams, even if the answer cannot be yes at once."""
+    node = SteppedHub()
+    asked = []
+    node.hub._revision_bytes_max = 32 << 20
+    node.hub.buffered_bytes = 60 << 20
     node.hub._make_room = lambda size: asked.append(size) or True
     assert not node.hub._has_room(1 << 20)
+    # The buffers exceed their limit of 16 MiB by 44 MiB, and the new response takes 1 MiB.
     assert asked == [45 << 20]
 
 
 def test_a_revision_beyond_the_response_limit_cancels_only_the_watches_that_it_is_too_large_for() -> None:
-    node = Node()
+    node = SteppedHub()
     node.hub._revision_bytes_max = 1 << 20
     node.apply(*(PutRequest(key=b"a/%d" % number, value=bytes(1 << 20)) for number in range(30)))
-    client = Client(node)
+    client = CheckingStream(node)
+    # With the previous values, the deletion's events have 30 MiB. Without them, they are small.
     client.watch(b"a/", b"a0", prev_kv=True)
     client.watch(b"a/", b"a0")
     node.apply(DeleteRangeRequest(key=b"a/", range_end=b"a0"))
@@ -464,11 +512,11 @@ def test_a_revision_beyond_the_response_limit_cancels_only_the_watches_that_it_i
 
 def test_history_comes_in_responses_of_bounded_size() -> None:
     """So gRPC holds little for each stream. A revision is never split."""
-    node = Node()
+    node = SteppedHub()
     for _ in range(20):
         puts = [PutRequest(key=b"%d" % number, value=bytes(RESPONSE_BYTES_MAX // 5)) for number in range(3)]
         node.apply(TxnRequest(success=[RequestOp(request_put=put) for put in puts]))
-    client = Client(node)
+    client = CheckingStream(node)
     client.watch(b"\0", b"\0", start_revision=2)
     node.settle()
     client.read()
@@ -485,8 +533,8 @@ def test_history_comes_in_responses_of_bounded_size() -> None:
 
 
 def test_later_changes_join_a_response_that_is_not_sent_yet() -> None:
-    node = Node()
-    client = Client(node)
+    node = SteppedHub()
+    client = CheckingStream(node)
     client.watch(b"k")
     for _ in range(5):
         node.put(b"k")
@@ -511,17 +559,17 @@ def test_an_error_in_the_hub_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(self: object, reader: Reader, cost_max: int) -> HistoryChunk:
         raise ValueError("broken")
 
-    node = Node()
+    node = SteppedHub()
     node.put(b"k")
     monkeypatch.setattr(ChunkPlan, "read_small", fail)
-    Client(node).watch(b"k", start_revision=1)
+    CheckingStream(node).watch(b"k", start_revision=1)
     node.steps.step()
     assert [str(fault) for fault in node.faults] == ["broken"]
 
 
 async def test_a_client_that_only_asks_waits_for_room() -> None:
     """Responses without events count too: while a client does not read them, its requests are not read either."""
-    client = Client(Node(), bytes_max=100)
+    client = CheckingStream(SteppedHub(), bytes_max=100)
     while client.buffer.bytes <= 100:
         await asyncio.wait_for(client.buffer.wait_for_capacity(), 20)
         client.buffer.respond(1, watch_id=-1, created=True, canceled=True, cancel_reason="no")
@@ -535,12 +583,13 @@ async def test_a_client_that_only_asks_waits_for_room() -> None:
         client.buffer.respond(1, watch_id=-1, created=True, canceled=True, cancel_reason="no")
     waiting = asyncio.ensure_future(client.buffer.wait_for_capacity())
     await asyncio.sleep(0.01)
-    client.buffer.on_shutdown()  # the node stops
+    # A shutdown of the node ends the wait too.
+    client.buffer.on_shutdown()
     await asyncio.wait_for(waiting, 20)
 
 
 def test_the_hub_reports_its_first_watch_and_the_end_of_the_last() -> None:
-    node = Node()
+    node = SteppedHub()
     sink = Listener(node.hub)
     with sink:
         sink.add(b"a", None, 0)
@@ -550,10 +599,12 @@ def test_the_hub_reports_its_first_watch_and_the_end_of_the_last() -> None:
 
 
 def test_a_jump_of_the_revision_cancels_watches_that_are_up_to_date_or_ahead() -> None:
-    node = Node()
-    client = Client(node)
+    """A cluster that has lost writes skips JUMP_SIZE revisions. Older watches end as compacted, and new ones work."""
+    node = SteppedHub()
+    client = CheckingStream(node)
     client.watch(b"a")
-    client.watch(b"a", start_revision=500)  # its client has seen revisions that the cluster has lost
+    # This client has seen revisions that the cluster has lost.
+    client.watch(b"a", start_revision=500)
     node.machine.apply(1, 1, groups_in_context(JUMP_CONTEXT))
     node.hub.deliver_changes()
     client.watch(b"a")

@@ -1,6 +1,12 @@
-"""Known watch bugs of other systems: ours must not have them, and the checks must see them.
+"""Known watch bugs of other systems: raftkv must not have them, and the checks must see them.
 
-A mutant is our own code with the bug added; the check for that bug must fail with it.
+`mutation_tests` runs every check on the real code, and again with each mutant, which patches a bug in and must make its
+check fail. W1 to W6 are rules in docs/internals/invariants.md.
+
+`SteppedHub` is the real hub on a real state machine at revision 1, with a fake loop and fake threads, which `settle`
+runs until nothing is left. A `CheckingStream` is a client's stream with a buffer of `bytes_max`, whose watches get the
+IDs 0, 1, 2 and so on. Its `read` fills `events` by watch ID, and `compacted`, the compact revision of each cancelled
+watch. `_Watches` is the real handler of a stream's requests.
 """
 
 from __future__ import annotations
@@ -26,14 +32,15 @@ from raftkv.server.watch.hub import Matcher, Watcher, WatchHub
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from tests.support.mutants import mutation_tests
-from tests.unit.server.watch.stepped import Client, Node
+from tests.unit.server.watch.stepped import CheckingStream, SteppedHub
 
 
-def values(client: Client, watch_id: int = 0) -> list[tuple[int, bytes]]:
+def values(client: CheckingStream, watch_id: int = 0) -> list[tuple[int, bytes]]:
+    """Return the (revision, value) of each event that the watch has read."""
     return [(event.kv.mod_revision, event.kv.value) for event in client.events[watch_id]]
 
 
-def drain(node: Node, *clients: Client) -> None:
+def drain(node: SteppedHub, *clients: CheckingStream) -> None:
     """Read until all clients have everything."""
     for _ in range(200):
         node.settle()
@@ -41,7 +48,8 @@ def drain(node: Node, *clients: Client) -> None:
             client.read()
 
 
-def numbered(node: Node, key: bytes, first: int, last: int) -> list[tuple[int, bytes]]:
+def numbered(node: SteppedHub, key: bytes, first: int, last: int) -> list[tuple[int, bytes]]:
+    """Put the values `first` to `last`, padded to about 40 bytes, and return each (revision, value)."""
     written = []
     for number in range(first, last + 1):
         node.put(key, b"%d" % number + bytes(40))
@@ -49,20 +57,20 @@ def numbered(node: Node, key: bytes, first: int, last: int) -> list[tuple[int, b
     return written
 
 
-def other_node(node: Node) -> StateMachine:
+def other_node(node: SteppedHub) -> StateMachine:
     """A copy of the state machine, which then changes independently."""
     assert not node.machine.sweeping
     return StateMachine(node.machine.store.copy())  # type: ignore[attr-defined]
 
 
-# W3.
+# W3: a watch that cannot get all of its events is told so.
 
 
 def a_slow_watch_gets_everything_or_is_told_that_history_has_gone() -> None:
     """Tries every revision at which a compaction can hit a slow client."""
     for ahead in range(14):
-        node = Node()
-        slow = Client(node, bytes_max=120)
+        node = SteppedHub()
+        slow = CheckingStream(node, bytes_max=120)
         slow.watch(b"k")
         written = numbered(node, b"k", 1, 12)
         slow.read(1)
@@ -93,30 +101,31 @@ def goes_on_where_history_begins(patch: pytest.MonkeyPatch) -> None:
 
 
 def drops_it_silently(patch: pytest.MonkeyPatch) -> None:
-    """The watch ends, but its client is not told."""
+    """A watch whose history was compacted ends, but its client is not told."""
     patch.setattr(StreamBuffer, "on_compacted", lambda self, watch, compact_revision: self.forget(watch))
 
 
-# W3.
+# W3: a compaction hides no deletion from a watch that may still start.
 
 
 def deletes_are_seen_whatever_revision_is_compacted() -> None:
+    """A running watch and one that starts at the compact revision see every deletion, unless they are cancelled."""
     for compacted, sweep, slow in itertools.product(range(2, 9), (0, 1, 100), (False, True)):
-        node = Node()
-        watching = Client(node, bytes_max=1 if slow else 1 << 20)
+        node = SteppedHub()
+        watching = CheckingStream(node, bytes_max=1 if slow else 1 << 20)
         for key in (b"a", b"b"):
             node.put(key)
         watching.watch(b"\0", b"\0", start_revision=4 if slow else 0)
-        node.apply(DeleteRangeRequest(key=b"a"))  # 4
-        node.apply(PutRequest(key=b"a"), DeleteRangeRequest(key=b"a", range_end=b"c"))  # 5, 6
-        node.put(b"c")  # 7
-        node.apply(DeleteRangeRequest(key=b"c"))  # 8
+        node.apply(DeleteRangeRequest(key=b"a"))  # revision 4
+        node.apply(PutRequest(key=b"a"), DeleteRangeRequest(key=b"a", range_end=b"c"))  # revisions 5 and 6
+        node.put(b"c")  # revision 7
+        node.apply(DeleteRangeRequest(key=b"c"))  # revision 8
         node.apply(CompactionRequest(revision=compacted))
         if sweep:
             while node.machine.sweep(sweep):
                 pass
         drain(node, watching)
-        late = Client(node)
+        late = CheckingStream(node)
         late.watch(b"\0", b"\0", start_revision=max(4, compacted))
         drain(node, late)
         everything = [
@@ -144,22 +153,25 @@ def has_no_tombstone_at_the_compact_revision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Reader, "changes", changes)
 
 
-# W1 and W2.
+# W1 and W2: no event is skipped or repeated.
 
 
 def an_installed_snapshot_neither_repeats_nor_skips() -> None:
     """A follower that is far behind installs a snapshot while its watches are in different states."""
     for compacted in (0, 6, 9, 13):
-        node = Node()
+        node = SteppedHub()
         before = numbered(node, b"k", 1, 6)
-        ready, slow, late = Client(node), Client(node, bytes_max=120), Client(node)
+        ready = CheckingStream(node)
+        slow = CheckingStream(node, bytes_max=120)
+        late = CheckingStream(node)
         ready.watch(b"k")
         slow.watch(b"k")
         late.watch(b"k", start_revision=3)
         future = late.watch(b"k", start_revision=14)
         before += numbered(node, b"k", 7, 8)
         drain(node, ready)
-        ahead = Node()
+        # The leader goes on with the revisions 10 to 15, perhaps compacts, and sends its state as a snapshot.
+        ahead = SteppedHub()
         ahead.machine = other_node(node)
         between = numbered(ahead, b"k", 9, 14)
         if compacted:
@@ -177,6 +189,7 @@ def an_installed_snapshot_neither_repeats_nor_skips() -> None:
             wanted = [each for each in everything if each[0] >= first]
             assert seen == wanted[: len(seen)], (compacted, watch_id)
             assert len(seen) == len(wanted) or watch_id in client.compacted, (compacted, watch_id)
+        # The ready watch needs revision 10 next, so only a later compaction may cancel it.
         assert 0 not in ready.compacted or compacted > 10
 
 
@@ -203,20 +216,22 @@ def skips_what_a_snapshot_brought(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchHub, "_switch_machine", reattach)
 
 
-# W5.
+# W5: a progress report never overtakes events.
 
 
 def progress_is_never_ahead_of_changes() -> None:
     """A progress report of revision r always comes after all changes up to r for all watches of the stream."""
     for bytes_max, asked_at in itertools.product((1, 200, 1 << 20), range(9)):
-        node = Node()
+        node = SteppedHub()
         numbered(node, b"k", 1, 9)
-        client = Client(node, bytes_max)
+        client = CheckingStream(node, bytes_max)
         watches = _Watches(node.hub, client.buffer)
+        # The state is at revision 10. The watches 0, 1 and 2 start in the past, now and in the future.
         for start in (1, 0, 12):
             watches.handle(create(b"k", start))
         for step in range(9):
             if step >= asked_at:
+                # Ask for a report on the stream, and also trigger the periodic report of each watch.
                 watches.handle(progress())
                 watches._with_progress_notify = {0, 1, 2}
                 watches._report_progress()
@@ -227,13 +242,15 @@ def progress_is_never_ahead_of_changes() -> None:
         got = list(responses(client))
         watches.handle(progress())
         got += responses(client)
-        told = {0: 0, 1: 10, 2: 11}  # each watch has got all its changes up to this revision
+        # For each watch, this is the revision up to which it has got all of its changes.
+        told = {0: 0, 1: 10, 2: 11}
         reported = 0
         for response in got:
             if response.events:
                 told[response.watch_id] = max(event.kv.mod_revision for event in response.events)
                 assert all(event.kv.mod_revision > reported for event in response.events), "overtaken"
             elif not response.created:
+                # A report with the watch ID -1 speaks for all watches of the stream.
                 wanted = told.values() if response.watch_id < 0 else (told[response.watch_id],)
                 assert min(wanted) >= response.header.revision, "ahead"
                 reported = max(reported, response.header.revision) if response.watch_id < 0 else reported
@@ -242,13 +259,14 @@ def progress_is_never_ahead_of_changes() -> None:
 
 def test_progress_never_falls_behind_changes() -> None:
     """etcd's client resumes after the revision of the last report, so a late report would repeat events (W2, W5)."""
-    node = Node()
-    client = Client(node)
+    node = SteppedHub()
+    client = CheckingStream(node)
     watches = _Watches(node.hub, client.buffer)
     watches.handle(create(b"k", 0))
     node.put(b"k")
     watches.handle(progress())
     node.put(b"k")
+    # As (revision, number of events), these are the creation, the first put, the report, and the second put.
     assert [(each.header.revision, len(each.events)) for each in responses(client)] == [(1, 0), (2, 1), (2, 0), (3, 1)]
 
 
@@ -264,7 +282,7 @@ def progress() -> WatchRequest:
     return WatchRequest(progress_request=WatchProgressRequest())
 
 
-def responses(client: Client) -> Iterator[WatchResponse]:
+def responses(client: CheckingStream) -> Iterator[WatchResponse]:
     """Everything that the stream sends until it has no more."""
     client.node.settle()
     while parts := list(client.buffer.pop()):
@@ -273,7 +291,7 @@ def responses(client: Client) -> Iterator[WatchResponse]:
 
 
 def reports_before_all_are_synced(patch: pytest.MonkeyPatch) -> None:
-    """A progress report overtakes changes."""
+    """The hub takes every watch for up to date, so a progress report overtakes changes that are still unread."""
     patch.setattr(WatchHub, "is_up_to_date", lambda self, watch: True)
 
 
@@ -289,14 +307,14 @@ def reports_past_what_is_queued(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StreamBuffer, "respond", respond)
 
 
-# W6.
+# W6: a watch gets nothing from before its start revision.
 
 
 def nothing_comes_from_before_a_future_start() -> None:
     for offset, snapshot in itertools.product(range(1, 8), (False, True)):
-        node = Node()
+        node = SteppedHub()
         numbered(node, b"k", 1, 3)
-        client = Client(node)
+        client = CheckingStream(node)
         start = node.machine.revision + offset
         client.watch(b"k", start_revision=start)
         assert not node.hub.is_up_to_date(client.watches[0]) or offset == 1, "told as complete what has not begun"
@@ -307,6 +325,7 @@ def nothing_comes_from_before_a_future_start() -> None:
         drain(node, client)
         seen = values(client)
         assert [revision for revision, _ in seen] == list(range(start, node.machine.revision + 1))
+        # The last events, at most six, also have the values that were written.
         assert seen[-6:] == written[-len(seen) :][-6:]
 
 
@@ -322,13 +341,13 @@ def begins_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchHub, "add", add)
 
 
-# W2.
+# W2: no event is delivered twice.
 
 
 def an_event_comes_once_whatever_ways_lead_to_it() -> None:
     """A transaction changes many keys, which are watched by key, by prefix and by ranges."""
-    node = Node()
-    client = Client(node)
+    node = SteppedHub()
+    client = CheckingStream(node)
     ranges = [(b"a/1", b""), (b"a/", b"a0"), (b"a", b"b"), (b"\0", b"\0"), (b"a/1", b"a/2"), (b"a/1", b"a/1\0")]
     for pair in ranges:
         client.watch(*pair)
@@ -345,14 +364,15 @@ def an_event_comes_once_whatever_ways_lead_to_it() -> None:
 
 
 def finds_a_watch_by_each_way(patch: pytest.MonkeyPatch) -> None:
+    """The lookup of a key returns one of its watches twice, so that watch gets the event twice."""
     original = Matcher.match
     patch.setattr(Matcher, "match", lambda self, key: [*original(self, key), *original(self, key)[:1]])
 
 
 def watch_0_and_negative_revisions_are_as_others() -> None:
     """Watch id 0 is valid, not "none", and a negative revision harms no other watch."""
-    node = Node()
-    client = Client(node)
+    node = SteppedHub()
+    client = CheckingStream(node)
     watches = _Watches(node.hub, client.buffer)
     for key, start in ((b"a", 0), (b"b", 0), (b"c", -5)):
         watches.handle(create(key, start))
@@ -364,6 +384,7 @@ def watch_0_and_negative_revisions_are_as_others() -> None:
     node.put(b"b")
     got = list(responses(client))
     refused = [(each.watch_id, each.created) for each in got if each.canceled]
+    # The creation with the negative revision is refused, with the ID -1, and watch 0 is cancelled.
     assert refused == [(-1, True), (0, False)]
     events = [(each.watch_id, event.kv.mod_revision) for each in got for event in each.events]
     assert sorted(events) == [(0, 2), (1, 3), (1, 5)]
@@ -371,6 +392,7 @@ def watch_0_and_negative_revisions_are_as_others() -> None:
 
 
 def takes_0_for_none(patch: pytest.MonkeyPatch) -> None:
+    """The stream takes the watch ID 0 for "no watch", and ignores its cancellation."""
     original = _Watches._cancel
     patch.setattr(_Watches, "_cancel", lambda self, watch_id: original(self, watch_id) if watch_id else None)
 

@@ -1,7 +1,7 @@
-"""W7: the SDK's watch resumes where it was, whenever and however often its stream breaks.
+"""The SDK's watch resumes where it was, whenever and however often its stream breaks (rule W7).
 
-The SDK against a real node. A mutant is our own code with the bug added; the check must
-fail with it.
+The SDK runs against one real node (`served`), to which `propose` writes directly. `mutation_tests` runs every check on
+the real code, and again with each mutant, which patches a bug into the SDK and must make its check fail.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from tests.unit.server.served import Served
 
 async def change(served: Served, rng: random.Random, number: int) -> list[tuple[str, bytes, bytes]]:
     """Write one revision, and return its events."""
-    key, value = b"k/%d" % (number % 5), b"%d" % number
+    key = b"k/%d" % (number % 5)
+    value = b"%d" % number
     choice = rng.random()
     if choice < 0.6:
         await served.propose(CommandKind.PUT, PutRequest(key=key, value=value))
@@ -66,7 +67,8 @@ async def nothing_is_lost_or_repeated_when_streams_break(served: Served) -> None
                 cut(client)
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.random() * 0.02)
-        while not looking.done():  # until the watch sees one, so that the test ends even if a change was missed
+        # Repeat the end marker until the watch sees one, so that the check ends even if the watch has missed changes.
+        while not looking.done():
             await served.propose(CommandKind.PUT, PutRequest(key=b"k/end"))
             await asyncio.wait([looking], timeout=0.2)
     assert seen == written
@@ -74,7 +76,10 @@ async def nothing_is_lost_or_repeated_when_streams_break(served: Served) -> None
 
 
 async def a_stream_that_ends_before_it_has_begun_is_followed_by_another(served: Served) -> None:
-    """In grpc.aio a write waits for ever if its call was cancelled before the metadata was sent."""
+    """The first three streams are cancelled at once, and the watch must get its event from the fourth.
+
+    In grpc.aio, a write waits for ever if its call was cancelled before the metadata was sent.
+    """
     original = Endpoint.open_stream
     cuts = 3
 
@@ -104,7 +109,8 @@ async def a_watch_whose_history_went_while_it_was_away_says_so(served: Served) -
     async with AsyncClient([served.address], timeout=60) as client, client.watch("k/", prefix=True) as watch:
         await served.propose(CommandKind.PUT, PutRequest(key=b"k/1"))
         assert (await anext(watch)).key == b"k/1"
-        with mock.patch.object(served.node, "on_applied"):  # so that the stream breaks before it sends any change
+        # The hub is not told of these writes, so the stream breaks before it has sent any of them.
+        with mock.patch.object(served.node, "on_applied"):
             await served.propose(CommandKind.PUT, *[PutRequest(key=b"k/1")] * 5)
             await served.propose(CommandKind.COMPACT, CompactionRequest(revision=served.node.machine.revision))
             cut(client)
@@ -116,7 +122,7 @@ async def a_watch_whose_history_went_while_it_was_away_says_so(served: Served) -
 
 
 def waits_for_its_first_write(patch: pytest.MonkeyPatch) -> None:
-    """The bug as it once was in our code."""
+    """The SDK awaits the write of its request, and does not notice that the stream has ended meanwhile."""
 
     async def send_request(self: WatchStream, call: Any) -> None:
         await call.write(WatchRequest(create_request=self._request))
@@ -142,7 +148,8 @@ def begins_anew(patch: pytest.MonkeyPatch) -> None:
 
     async def watch_at(self: WatchStream, *arguments: Any) -> None:
         self.next_revision = first.setdefault(self, 2)
-        for queue in self._queues:  # otherwise it would skip what it has got before
+        # The queues would otherwise drop the events that they have already received.
+        for queue in self._queues:
             queue.next_revision = self.next_revision
         await original(self, *arguments)
 
