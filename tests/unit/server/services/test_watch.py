@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+import threading
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from unittest import mock
 
@@ -22,8 +23,11 @@ from raftkv._pb import kv_pb2
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.watch_pb2 import WatchRequest, WatchResponse
 from raftkv.server.services import watch as watch_service
-from raftkv.server.watch.buffers import StreamBuffer
+from raftkv.server.watch import hub
+from raftkv.server.watch.buffers import RESPONSE_CHANGES_MAX, StreamBuffer
+from raftkv.server.watch.history import LOOP_REVISIONS_MAX
 from raftkv.state.commands import CommandKind
+from raftkv.state.mvcc import Reader
 from tests.support.waiting import eventually
 from tests.unit.server.served import Served, lose_leader, serve, trailers
 
@@ -146,17 +150,36 @@ async def test_from_a_past_revision_and_from_a_future_one(served: Served) -> Non
         assert [event.kv.value for event in (await stream.next()).events] == [b"due"]
 
 
-async def test_a_long_history_is_read_in_a_thread(served: Served) -> None:
+async def test_a_long_history_is_read_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread reads 3000 revisions in chunks of bounded size. The event loop may read only a short remainder."""
+    chunk_revisions_max = 500
+    monkeypatch.setattr(hub, "THREAD_REVISIONS_MAX", chunk_revisions_max)
     puts = [kv_pb2.PutRequest(key=b"k/%d" % (number % 7), value=b"%d" % number) for number in range(3000)]
     await served.propose(CommandKind.PUT, *puts)
+    # These lists have the number of revisions in each read of the history.
+    reads_on_loop: list[int] = []
+    reads_in_thread: list[int] = []
+    read_changes = Reader.changes
+
+    def count_revisions(*arguments: Any, **options: Any) -> Iterator[Any]:
+        reads = reads_on_loop if threading.current_thread() is threading.main_thread() else reads_in_thread
+        reads.append(0)
+        for revision_and_events in read_changes(*arguments, **options):
+            reads[-1] += 1
+            yield revision_and_events
+
+    monkeypatch.setattr(Reader, "changes", count_revisions)
     async with watching(served) as stream:
         await stream.create(key=b"k/", range_end=b"k0", start_revision=1)
         seen: list[bytes] = []
         while len(seen) < 3000:
             response = await stream.next()
-            assert len({event.kv.mod_revision for event in response.events}) <= 4096
+            # A response takes no further chunk once it has RESPONSE_CHANGES_MAX (1000) changes.
+            assert len(response.events) < RESPONSE_CHANGES_MAX + chunk_revisions_max
             seen += [event.kv.value for event in response.events]
     assert seen == [b"%d" % number for number in range(3000)]
+    assert sum(reads_on_loop) <= LOOP_REVISIONS_MAX
+    assert max(reads_in_thread) == chunk_revisions_max
 
 
 async def test_many_watches_on_a_stream(served: Served) -> None:
