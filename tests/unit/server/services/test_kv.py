@@ -19,6 +19,7 @@ import asyncio
 import gc
 import math
 import threading
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -107,9 +108,25 @@ async def test_reads_are_linearizable_unless_they_say_serializable(served: Serve
     assert served.proposed == []
 
 
-async def test_a_long_range_is_read_in_a_thread_and_is_the_same(served: Served) -> None:
+@pytest.fixture
+def value_reads(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """Counts the values that are read from the database, "on the loop" and "in a thread"."""
+    counts: Counter[str] = Counter()
+    read_value = Reader.value
+
+    def counted(reader: Reader, key: bytes, key_meta: bytes) -> bytes:
+        counts["on the loop" if threading.current_thread() is threading.main_thread() else "in a thread"] += 1
+        return read_value(reader, key, key_meta)
+
+    monkeypatch.setattr(Reader, "value", counted)
+    return counts
+
+
+async def test_a_long_range_is_read_in_a_thread_and_is_the_same(served: Served, value_reads: Counter[str]) -> None:
+    """A thread reads the whole range. A read with a limit and a transaction return the same keys."""
     await fill(served, 1000, b"x" * 50)
     whole = await served.kv.Range(pb.RangeRequest(key=b"key/", range_end=b"key0"))
+    assert value_reads == {"in a thread": 1000}
     assert len(whole.kvs) == 1000
     assert whole.count == 1000
     assert whole.more is False
@@ -165,18 +182,12 @@ async def test_a_later_page_of_a_list_is_read_only_in_a_thread(served: Served, m
     assert (await failure(served.kv.Range(request))).code() == Code.OUT_OF_RANGE
 
 
-async def test_large_values_are_read_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_values_are_read_in_a_thread(served: Served, value_reads: Counter[str]) -> None:
+    """The range has few keys, so the event loop begins it, but gives up as soon as it meets large values."""
     await fill(served, 64, bytes(200_000))
-    on_loop = []
-    value = Reader.value
-
-    def counted(reader, key, key_meta):
-        on_loop.append(threading.current_thread() is threading.main_thread())
-        return value(reader, key, key_meta)
-
-    monkeypatch.setattr(Reader, "value", counted)
     assert len((await served.kv.Range(pb.RangeRequest(key=b"key/", range_end=b"key0"))).kvs) == 64
-    assert sum(on_loop) <= 2
+    assert value_reads["on the loop"] <= 2
+    assert value_reads["in a thread"] >= 62
 
 
 @pytest.mark.slow
