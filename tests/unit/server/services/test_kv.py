@@ -166,15 +166,17 @@ async def test_counts_and_first_keys_of_a_long_range(served: Served) -> None:
             assert first.more is True
 
 
-async def test_a_later_page_of_a_list_is_read_only_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_later_page_of_a_list_is_read_only_in_a_thread(served: Served, value_reads: Counter[str]) -> None:
+    """The second page is read at the revision of the first, so it has the key that was deleted in between."""
     await fill(served, 700)
     first = await served.kv.Range(pb.RangeRequest(key=b"key/", range_end=b"key0", limit=300))
     await served.kv.DeleteRange(pb.DeleteRangeRequest(key=b"key/00400"))
     request = pb.RangeRequest(
         key=first.kvs[-1].key + b"\0", range_end=b"key0", limit=300, revision=first.header.revision
     )
-    monkeypatch.delattr(StateMachine, "range")
+    value_reads.clear()
     page = await served.kv.Range(request)
+    assert value_reads == {"in a thread": 300}
     assert [kv.key for kv in page.kvs] == [b"key/%05d" % n for n in range(300, 600)]
     assert page.count == 400
     assert page.more is True
