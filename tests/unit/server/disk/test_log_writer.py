@@ -89,19 +89,17 @@ async def test_writes_that_gather_during_one_fsync_become_one_batch() -> None:
 
 
 async def test_a_later_turn_replaces_the_suffix_an_earlier_one_was_about_to_write() -> None:
+    """Two writes share a batch, and the second conflicts with the first at index 2. The log gets only the result."""
     h = Harness()
+    # This job keeps the thread busy until both writes are queued.
+    h.disk.run(lambda: h.log.gate.wait(10))
     h.disk.persist(persist(1, entry(1), entry(2), entry(3)))
     h.disk.persist(persist(2, entry(2, term=2)))
     h.log.gate.set()
     while await asyncio.wait_for(h.done.get(), 10) != 2:
         pass
     h.disk.close()
-    final: dict[int, int] = {}
-    for _, entries, _ in h.log.writes:
-        for each in entries:
-            final = {index: term for index, term in final.items() if index < each.index}
-            final[each.index] = each.term
-    assert final == {1: 1, 2: 2}
+    assert [entries for _, entries, _ in h.log.writes] == [[entry(1), entry(2, term=2)]]
 
 
 async def test_an_install_keeps_its_place_between_writes() -> None:
