@@ -159,8 +159,15 @@ async def test_a_cancelled_call_leaves_the_key_to_another_call_for_it(served: Se
     assert keys(served, b"l/") == [b"l/1", b"l/2"], "the other still waits for it"
     await locks(served).Unlock(lock_pb2.UnlockRequest(key=b"l/1"))
     assert (await asyncio.wait_for(calls[1], 20)).key == b"l/2"
-    held = lock(served, b"l", 2)  # a second call is cancelled; the lock stays held
-    held.cancel()
+
+    # A further call for the held lock reaches the node, and is cancelled there. The lock must stay held.
+    counts = served.services.counts["raftkv.v1.Lock/Lock"]
+    served.hold()
+    again = lock(served, b"l", 2)
+    await eventually(lambda: served.pending)
+    again.cancel()
+    await eventually(lambda: counts.failed[Code.CANCELLED] == 2)
+    served.release()
     await asyncio.sleep(0.1)
     assert keys(served, b"l/") == [b"l/2"]
 
