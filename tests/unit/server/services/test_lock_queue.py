@@ -224,8 +224,13 @@ async def test_a_cancelled_call_does_not_withdraw_a_key_that_another_call_holds(
     await cancel(second)
     await settled(at)
     assert keys(served, b"l/") == [held.key]
-    again = start_call(at, 2, value)  # the lock is re-entrant; this call is cancelled at once
+
+    # The lock is re-entrant. A further call is cancelled after it has proposed to rewrite the held key.
+    served.hold()
+    again = start_call(at, 2, value)
+    await asked(served, 1)
     await cancel(again)
+    served.release()
     await settled(at)
     assert keys(served, b"l/") == [held.key]
 
