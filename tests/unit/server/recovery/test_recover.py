@@ -225,11 +225,18 @@ def test_too_little_space_is_said_before_anything_is_copied(
     tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = shutil.disk_usage(tmp_path)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=5_000_000))
+    files_at_check = []
+
+    def little_space(staging_dir: Path) -> Any:
+        files_at_check.append([path for path in staging_dir.rglob("*") if path.is_file()])
+        return usage._replace(free=5_000_000)
+
+    monkeypatch.setattr(shutil, "disk_usage", little_space)
     # The command wants the size of the small old files plus a margin of 64 MiB.
     assert "5 MB are free on this disk, but 67 MB are needed; choose a --data-dir" in refused(
         [old], config(tmp_path / "new")
     )
+    assert files_at_check == [[]]
 
 
 @pytest.mark.slow
