@@ -217,6 +217,9 @@ def test_lone_surrogates_do_not_end_the_writer() -> None:
     assert b"next" in os.read(reader, 65536)
 
 
-def test_flush_without_setup_is_nothing() -> None:
+def test_flush_without_setup_is_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A process that has not set up logging may call `flush`, which neither fails nor changes the log handlers."""
+    monkeypatch.setattr("raftkv.server.logs.writer._writer", None)
+    handlers = list(logging.getLogger().handlers)
     flush()
-    assert logging.getLogger().handlers is not None
+    assert logging.getLogger().handlers == handlers
