@@ -104,6 +104,7 @@ def test_an_ended_worker_does_no_more_work(tmp_path: Path, state: StateStore) ->
     waiting.start()
     waiting.join(30)
     assert [str(fault) for fault in faults] == ["the snapshot job was cancelled"]
+    assert not (tmp_path / "state-2").exists()
 
 
 @pytest.mark.slow
