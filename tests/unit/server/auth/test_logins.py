@@ -182,7 +182,8 @@ async def test_a_reconnecting_guesser_spares_running_clients_and_other_users(che
     assert await log_in(checker, "a:2", "right", bystander)
     # A connection that has logged in before may overdraw the empty bucket of its user by one guess.
     assert await log_in(checker, "a:1", "right")
-    assert await log_in(checker, "a:1", "wrong") is False
+    # A wrong guess uses that allowance up, whether or not its password is checked.
+    assert not await log_in(checker, "a:1", "wrong")
     assert await log_in(checker, "a:1", "right") is None, "an earlier login allows only one extra guess"
 
 
