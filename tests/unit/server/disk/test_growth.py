@@ -29,7 +29,8 @@ def run(live, days, history=lambda day: 0, retention=None, is_up=lambda day: Tru
     tracker = Growth(QUOTA, retention)
     warnings = {}
     for hour in range(int(days * 24)):
-        day = hour / 24 * 1.001  # measurements come a little late
+        # Each measurement comes a little late.
+        day = hour / 24 * 1.001
         if is_up(day):
             now = START + day * DAY_S
             tracker.add(Sample(now, int(day * 1000), int(live(day) * QUOTA), int(history(day) * QUOTA)))

@@ -3,10 +3,11 @@
 `served` is one real node with its storage in memory, and a grpcio client; `serve` starts one with other settings. A new
 node has revision 1, and each put adds one. `served` offers:
 
-`proposed`, the (kind, payload) of each command that the test has added to the log; `propose`, which submits commands
-past the service and its checks; `barriers`, the number of linearizable reads; `hold` and `release`, which stop and
-resume the node's work; `pending`, the number of requests that wait for that work; and `failing(error)`, within which
-new commands and linearizable reads fail with that error.
+- `proposed` lists the (kind, payload) of each command that the test has added to the log.
+- `propose` submits commands past the service and its checks.
+- `barriers` counts the linearizable reads.
+- `hold` and `release` stop and resume the node's work, and `pending` counts the requests that wait for that work.
+- Within `failing(error)`, new commands and linearizable reads fail with that error.
 
 `failure` returns the error of a call, and `trailers` its trailers. "raftkv-executed" says whether the call may have had
 an effect. `spy` records the arguments of a method's calls. `lose_leader(three, seconds)` freezes two of three nodes in

@@ -396,7 +396,8 @@ async def test_a_sender_that_comes_again_takes_the_place_of_its_old_connection(
         ).SerializeToString()
     )
     async with asyncio.timeout(30):
-        await silent.read()  # it is being served
+        # The receiver's first answer shows that it is serving the old connection, which then stays silent.
+        await silent.read()
     await send(file, receiver.address)
     connection.abort("the test is done")
     assert len(receiver.received) == 1

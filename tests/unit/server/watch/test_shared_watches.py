@@ -130,12 +130,15 @@ MUTANTS: list[Patch] = [
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_sound(seed: int, served: Served) -> None:
+    """The check passes on the real SDK."""
     await each_has_all_from_its_start_on(served, seed)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
 @pytest.mark.full
 async def test_mutant_is_found(mutant: Patch, served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the mutant, the check fails for at least one of the five seeds."""
+
     async def check() -> None:
         for seed in range(5):
             await each_has_all_from_its_start_on(served, seed)
