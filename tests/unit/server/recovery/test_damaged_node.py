@@ -140,6 +140,8 @@ def test_no_write_is_lost_when_nodes_are_damaged_at_random(seed):
     with Cluster(seed) as virtual:
         virtual.run(scenario())
     assert written
+    # A run in which every member kept its data could not have lost a write.
+    assert spared
 
 
 def errors_of(text):
