@@ -21,6 +21,7 @@ import random
 import resource
 import shutil
 import signal
+import socket
 import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -148,6 +149,21 @@ def virtual() -> Iterator[Any]:
 
     with Cluster() as cluster:
         yield cluster
+
+
+@pytest.fixture
+def unknown_host(monkeypatch: pytest.MonkeyPatch) -> str:
+    """A host name whose lookup fails in this process. The failure is faked, so that no query leaves the machine."""
+    name = "no-such-host.invalid"
+    look_up = socket.getaddrinfo
+
+    def getaddrinfo(host: Any, *arguments: Any, **options: Any) -> Any:
+        if host == name:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return look_up(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    return name
 
 
 @pytest.hookimpl(tryfirst=True)

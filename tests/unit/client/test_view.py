@@ -26,7 +26,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.view import ClusterView
 
 
-class FakeNode(Node):
+class UnconnectedNode(Node):
     """A node without a real connection. It counts as connected while `ready` is set."""
 
     def __init__(self, member_id):
@@ -40,7 +40,7 @@ class FakeNode(Node):
 
 def make(routing="auto", size=3, seed=5):
     """Return a view and its nodes, with the member ids 1, 2 and so on. The first leads term 2, and all are proven."""
-    nodes = [FakeNode(number + 1) for number in range(size)]
+    nodes = [UnconnectedNode(number + 1) for number in range(size)]
     view = ClusterView(routing, random.Random(seed), Mock())
     view.set_nodes(nodes)
     view.on_leader(2, 1)
@@ -104,7 +104,7 @@ def test_after_an_election_the_new_leader_takes_writes_until_another_node_is_pro
     hear_all(view, [other])
     assert view.pick(RoutingPurpose.WRITE) is other
     # Any broken connection, here that of an unrelated node, cancels the earlier proofs.
-    view.on_disconnected(FakeNode(9))
+    view.on_disconnected(UnconnectedNode(9))
     assert view.pick(RoutingPurpose.WRITE) is writer
     # The previous leader answers again, and so counts as a follower.
     hear_all(view, [frozen])
@@ -119,7 +119,7 @@ def test_while_nodes_report_no_leader_an_old_report_of_another_counts_for_nothin
     view, (frozen, follower, other) = make()
     follower.health = other.health = Health.NOT_SERVING
     # Any broken connection cancels the earlier proofs.
-    view.on_disconnected(FakeNode(9))
+    view.on_disconnected(UnconnectedNode(9))
     hear_all(view, [follower])
     assert view.pick(purpose) is follower
     assert not view.has_better_node(follower)
@@ -233,7 +233,7 @@ def test_writes_are_not_held_back_for_a_leader_that_is_back_or_only_out_of_reach
     # `release_writes` says that the unreachable leader works. Later events in the same term do not renew the hold.
     disconnect(view, leader)
     view.release_writes()
-    view.on_disconnected(FakeNode(9))
+    view.on_disconnected(UnconnectedNode(9))
     assert not view.must_hold_writes()
     hear_all(view, others)
     assert view.pick(RoutingPurpose.WRITE) in others

@@ -26,9 +26,9 @@ async def test_an_address_is_its_own(host: str, monkeypatch: pytest.MonkeyPatch)
     assert await resolve_host(host) == [host.strip("[]")]
 
 
-async def test_a_name_that_does_not_resolve_says_so() -> None:
+async def test_a_name_that_does_not_resolve_says_so(unknown_host: str) -> None:
     with pytest.raises(OSError):
-        await resolve_host("no-such-host.invalid")
+        await resolve_host(unknown_host)
     # A label of a host name has at most 63 characters.
     with pytest.raises(OSError, match="is not a valid host name"):
         await resolve_host("a" * 64 + ".invalid")

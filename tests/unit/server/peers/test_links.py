@@ -194,7 +194,9 @@ async def test_a_peer_that_never_reads_has_its_stream_reset(monkeypatch: pytest.
 
 
 @pytest.mark.slow
-async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_log_names_the_peer_the_address_and_the_error_once(
+    monkeypatch: pytest.MonkeyPatch, unknown_host: str
+) -> None:
     """The peer has two addresses. One does not resolve, and on the other a server starts after a while."""
     monkeypatch.setattr(link_log, "UNREACHABLE_GRACE_S", 0.2)
     address = f"127.0.0.1:{own_port()}"
@@ -204,7 +206,7 @@ async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch
         await call.read()
 
     with capture_logs() as lines:
-        link = Link(0xAB, [address, "not-there.invalid:2380"], lambda: (), cast("Any", FakePeerHandler()))
+        link = Link(0xAB, [address, f"{unknown_host}:2380"], lambda: (), cast("Any", FakePeerHandler()))
         running = asyncio.create_task(link.run())
         async with asyncio.timeout(30):
             await eventually(lambda: len(lines) >= 2)
@@ -220,7 +222,7 @@ async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch
     told = {line["address"]: (line["event"], line["peer"], line["name"], line["reason"]) for line in lines[:2]}
     # The peer's ID 0xAB is 171.
     assert told[address] == ("peer_unreachable", "ab", "n171", "connection refused")
-    assert told["not-there.invalid:2380"][3].startswith("name not found")
+    assert told[f"{unknown_host}:2380"][3].startswith("name not found")
     assert lines[2]["event"] == "peer_connected"
     assert lines[2]["after"] == "peer_unreachable"
     assert lines[2]["since"] == lines[0]["since"]

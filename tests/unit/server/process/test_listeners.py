@@ -96,7 +96,9 @@ async def test_two_nodes_never_share_a_port(tmp_path: Path) -> None:
     ("address", "reason"),
     [("203.0.113.7:23790", "Cannot assign requested address"), ("no-such-host.invalid:23790", "no-such-host.invalid")],
 )
+@pytest.mark.usefixtures("unknown_host")
 async def test_an_address_of_another_machine_is_named(tmp_path: Path, address: str, reason: str) -> None:
+    """Binding sends no packet, and the fixture makes the lookup of the name fail without a query."""
     server = listeners.client_server(config(tmp_path))
     with pytest.raises(BindError, match=reason):
         await listeners.bind(server, address, "listen_peer")
