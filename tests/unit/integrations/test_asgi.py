@@ -1,4 +1,11 @@
-"""`IdempotencyMiddleware` around FastAPI, with a real node in virtual time. The tests play the ASGI server."""
+"""`IdempotencyMiddleware` around FastAPI, with a real node in virtual time. The tests play the ASGI server.
+
+The middleware runs a request with an `Idempotency-Key` once, stores the response, and replays it to retries. For the
+key "k" without a user, the running request owns `idempotency/.once/owners/-/k` under a lease of 10 s, and the response
+is stored in `idempotency/.once/answers/-/k`. That value has three lines: the header of `once`, the status and headers,
+and the body. A handler's buffered writes are committed together with the response. With `cancel_after`, a handler is
+cancelled that many seconds after its caller has gone, and again at that interval.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +36,7 @@ class Reply:
 
     @property
     def problem(self):
+        """The status and the code of an error response that the middleware has made."""
         assert self.headers["content-type"] == "application/problem+json"
         fields = json.loads(self.body)
         assert fields["status"] == self.status
@@ -36,10 +44,14 @@ class Reply:
 
 
 class Call:
-    """One request, as a server of ASGI 2.3 makes it."""
+    """One request, as a server of ASGI 2.3 makes it. It starts at once, and awaiting it returns the `Reply`.
+
+    By default it posts "tea" to /pay with the key "k". `sent` has the messages that the application has sent.
+    """
 
     def __init__(self, app, path="/pay", key="k", body=b"tea", method="POST", headers=(), **scope):
-        self.sent, self.incoming = [], asyncio.Queue()
+        self.sent = []
+        self.incoming = asyncio.Queue()
         for part in body if isinstance(body, list) else [body[:1], body[1:], None]:
             self.incoming.put_nowait({"type": "http.request", "body": part or b"", "more_body": part is not None})
         path, _, query = path.partition("?")
@@ -65,12 +77,19 @@ class Call:
 
 
 class Shop:
-    """An application whose handlers count their runs. They wait while `open` is clear."""
+    """An application whose handlers count their runs, and wait while `open` is clear.
+
+    /pay answers with the number of its run and the request's body, such as "1 tea". /order writes `orders/<run>` unless
+    the key "closed" exists, and sends a mail in a background task that takes 60 s. /stream sends `count` chunks, one a
+    second, or endless chunks if `count` is negative.
+    """
 
     def __init__(self, virtual):
         [self.node] = virtual.run(virtual.start())
         self.client = virtual.client(namespace="shop/")
-        self.runs, self.mails, self.open = 0, 0, asyncio.Event()
+        self.runs = 0
+        self.mails = 0
+        self.open = asyncio.Event()
         self.open.set()
 
     async def work(self):
@@ -84,6 +103,7 @@ class Shop:
         self.mails += 1
 
     def app(self, **options):
+        """Return a new worker's application, whose middleware has these options."""
         app = FastAPI()
         app.add_middleware(IdempotencyMiddleware, **{"client": self.client, **options})
 
@@ -118,9 +138,10 @@ class Shop:
         return [item.key_text for item in await self.client.range("orders/", prefix=True)]
 
     async def start(self, app, *arguments, **more):
-        """Return a request whose handler is waiting."""
+        """Close `open`, start a request, and return the request once its handler is waiting."""
         self.open.clear()
-        runs, call = self.runs, Call(app, *arguments, **more)
+        runs = self.runs
+        call = Call(app, *arguments, **more)
         await eventually(lambda: self.runs > runs)
         return call
 
@@ -136,9 +157,11 @@ def shop(virtual):
 async def test_a_retry_at_another_worker_gets_the_same_response_without_its_cookies(virtual, shop):
     first = await Call(shop.app(), "/pay?size=2", key='"k"')
     again = await Call(shop.app(), "/pay?size=2", key="k")
-    assert (first.status, first.body) == (again.status, again.body) == (201, b"1 tea\n\xff\n\xff")
-    assert first.headers.pop("set-cookie") == "session=s3cret"
-    assert again.headers.pop("idempotent-replayed") == "true"
+    assert first.status == again.status == 201
+    assert first.body == again.body == b"1 tea\n\xff\n\xff"
+    assert first.headers["set-cookie"] == "session=s3cret"
+    assert again.headers["idempotent-replayed"] == "true"
+    del first.headers["set-cookie"], again.headers["idempotent-replayed"]
     assert first.headers == again.headers
     [record] = await shop.client.range("", prefix=True)
     assert record.key == b"idempotency/.once/answers/-/k"
@@ -151,10 +174,12 @@ async def test_a_retry_at_another_worker_gets_the_same_response_without_its_cook
 
 
 async def test_other_requests_pass_through(virtual, shop):
+    """A request without a key, a PUT and a WebSocket reach the application each time, and nothing is stored."""
     app = shop.app()
     for _ in range(2):
         assert (await Call(app, key=None)).status == (await Call(app, method="PUT")).status == 201
-    assert (shop.runs, len(await shop.client.range("", prefix=True))) == (4, 0)
+    assert shop.runs == 4
+    assert len(await shop.client.range("", prefix=True)) == 0
 
     seen = []
 
@@ -169,11 +194,13 @@ async def test_other_requests_pass_through(virtual, shop):
 async def test_a_missing_or_malformed_key_gets_400(virtual, shop):
     app = shop.app(required=lambda scope: scope["path"] == "/pay", docs_url="/docs/keys")
     missing = await Call(app, key=None)
-    assert (missing.problem, json.loads(missing.body)["type"]) == ((400, "KEY_MISSING"), "/docs/keys")
+    assert missing.problem == (400, "KEY_MISSING")
+    assert json.loads(missing.body)["type"] == "/docs/keys"
     for key in ("", '""', '"open', "a b", "a,b", '"a", "b"', '"a\\b"', "é", "a\x00", "x" * 256):
         assert (await Call(app, key=key)).problem == (400, "KEY_MALFORMED"), key
     assert (await Call(app, headers=[("Idempotency-Key", "other")])).problem == (400, "KEY_MALFORMED")
     assert shop.runs == 0
+    # These keys are valid, and /stream requires no key.
     for key in ("x" * 255, '"a, \\"b\\""', '"c";v=1', "../.once/k", "YQ=="):
         assert (await Call(app, key=key)).status == 201, key
     assert (await Call(app, "/stream?count=0", key=None)).status == 200
@@ -185,7 +212,8 @@ async def test_409_while_the_first_request_runs_even_past_the_ttl(virtual, shop)
     first = await shop.start(app)
     await asyncio.sleep(60)
     second = await Call(app)
-    assert (second.problem, second.headers["retry-after"]) == ((409, "IN_PROGRESS"), "1")
+    assert second.problem == (409, "IN_PROGRESS")
+    assert second.headers["retry-after"] == "1"
     shop.open.set()
     assert (await first).body == (await Call(app)).body == b"1 tea"
 
@@ -195,6 +223,7 @@ async def test_a_reused_key_gets_422(virtual, shop):
     await Call(app)
     for other in ({"body": b"gin"}, {"path": "/order"}, {"path": "/pay?size=1"}, {"method": "PATCH"}):
         assert (await Call(app, **other)).problem == (422, "KEY_REUSED"), other
+    # Headers that do not identify the request may differ.
     assert (await Call(app, headers=[("x-request-id", "2"), ("user-agent", "new")])).body == b"1 tea"
 
 
@@ -215,7 +244,9 @@ async def test_other_credentials_neither_get_the_response_nor_run_the_request_ag
             assert (await Call(app, key=name, headers=headers)).problem == (422, "KEY_REUSED"), name
         assert (await Call(app, key=name, headers=[(name, "ada")])).body == first.body
     statuses = [(await Call(app, extensions={"tls": {"client_cert_chain": [who]}})).status for who in "aba"]
-    assert (statuses, shop.runs) == ([201, 422, 201], 6)
+    # Each of the five headers, and the client certificate "a", has run the handler once.
+    assert statuses == [201, 422, 201]
+    assert shop.runs == 6
 
 
 async def test_each_user_has_separate_keys_and_may_refresh_a_token(virtual, shop):
@@ -223,9 +254,11 @@ async def test_each_user_has_separate_keys_and_may_refresh_a_token(virtual, shop
         return scope["who"]
 
     app = shop.app(user=user)
+    # Each pair is a user and a token. The first byte of a body is the number of the run that has made it.
     calls = [("ada", "1"), ("bob", "2"), (0, "3"), (None, "4"), ("ada", "5"), (0, "6"), (None, "4")]
     bodies = [(await Call(app, who=who, headers=[("authorization", token)])).body[:1] for who, token in calls]
     assert b"".join(bodies) == b"1234134"
+    # An empty ID means no user, like None, so the token is compared with that of the anonymous request.
     assert (await Call(app, who="", headers=[("authorization", "7")])).status == 422
     with pytest.raises(raftkv.ConfigError, match=r"user: must return .* not object"):
         await Call(app, who=object())
@@ -233,38 +266,45 @@ async def test_each_user_has_separate_keys_and_may_refresh_a_token(virtual, shop
 
 @pytest.mark.parametrize(("status", "runs"), [(200, 1), (303, 1), (402, 1), (401, 2), (429, 2), (500, 2), (503, 2)])
 async def test_which_responses_are_stored(virtual, shop, status, runs):
+    """By default, a 5xx and a status that invites a retry are not stored, so the handler runs twice."""
     for _ in range(2):
         assert (await Call(shop.app(), f"/pay?status={status}")).status == status
     assert shop.runs == runs
+    # With `store`, a response of any status is stored, so two more requests cause one more run.
     for _ in range(2):
         assert (await Call(shop.app(store=lambda _: True), f"/pay?status={status}", key="all")).status == status
     assert shop.runs == runs + 1
 
 
 async def test_the_key_is_free_when_a_redirect_arrives(virtual, shop):
-    app, send = shop.app(), Call._send
-    owners = []
+    """FastAPI redirects "/pay/" to "/pay". The key must be free by then, because the caller follows at once."""
+    app = shop.app()
+    send = Call._send
+    revisions_at_send = []
 
     class Checked(Call):
         async def _send(self, message):
-            owners.append(shop.node.node.api.machine.revision)
+            revisions_at_send.append(shop.node.node.api.machine.revision)
             await send(self, message)
 
     assert (await Checked(app, "/pay/")).status == 307
-    assert not await shop.client.range("", prefix=True, revision=owners[0])
+    assert not await shop.client.range("", prefix=True, revision=revisions_at_send[0])
     assert (await Call(app, "/pay")).status == 201
 
 
 async def test_writes_commit_with_the_response_or_not_at_all(virtual, shop):
     app = shop.app()
     assert (await Call(app, "/order?fail=503")).status == 503
-    with pytest.raises(raftkv.LockTimeout, match="the handler's own"):  # which is no 409
+    # The handler's own LockTimeout must not be mistaken for a request in progress, which would get 409.
+    with pytest.raises(raftkv.LockTimeout, match="the handler's own"):
         await Call(app, "/order?fail=raise")
     assert not await shop.client.range("", prefix=True)
     for _ in range(2):
         assert (await Call(app, "/order")).status == 200
     record, order = await shop.client.range("", prefix=True)
-    assert (order.key, order.mod_revision) == (b"orders/3", record.mod_revision)
+    # Only the third run has written, in the same revision as its response.
+    assert order.key == b"orders/3"
+    assert order.mod_revision == record.mod_revision
 
 
 async def test_background_tasks_run_once_and_do_not_delay_the_response(virtual, shop):
@@ -272,7 +312,8 @@ async def test_background_tasks_run_once_and_do_not_delay_the_response(virtual, 
     first = Call(app, "/order")
     await eventually(lambda: first.sent)
     assert (await Call(app, "/order")).body == b'"ordered"'
-    assert (await shop.orders(), shop.mails) == (["orders/1"], 0)
+    assert await shop.orders() == ["orders/1"]
+    assert shop.mails == 0
     await first
     assert shop.mails == 1
 
@@ -282,7 +323,8 @@ async def test_a_failed_condition_gets_409_and_runs_no_background_task(virtual, 
     app = shop.app()
     await shop.client.put("closed", "")
     assert (await Call(app, path)).problem == (409, "CONFLICT")
-    assert (await shop.orders(), shop.mails) == ([], 0)
+    assert await shop.orders() == []
+    assert shop.mails == 0
     await shop.client.delete("closed")
     assert (await Call(app, path)).status == 200
 
@@ -292,7 +334,8 @@ async def test_beside_middleware_that_streams_every_response(virtual, shop, posi
     app = shop.app()
     app.user_middleware.insert(position, Middleware(BaseHTTPMiddleware, lambda request, call: call(request)))
     assert [(await Call(app, "/order")).body for _ in range(2)] == [b'"ordered"'] * 2
-    assert (await shop.orders(), shop.mails) == (["orders/1"], 1)
+    assert await shop.orders() == ["orders/1"]
+    assert shop.mails == 1
 
 
 async def test_a_body_over_the_limit_runs_nothing(virtual, shop):
@@ -303,10 +346,15 @@ async def test_a_body_over_the_limit_runs_nothing(virtual, shop):
 
 @pytest.mark.parametrize(("size", "is_kept"), [(1 << 19, False), ((1 << 19) - 9, False), ((1 << 19) - 99, True)])
 async def test_a_response_over_the_limit_is_sent_once_and_its_work_is_not_repeated(virtual, shop, size, is_kept):
+    """The body has `2 * size + 5` bytes. It exceeds 1 MiB by itself, or only with its headers, or it fits."""
     app = shop.app(response_bytes_max=1 << 20)
     first, again = [await Call(app, f"/pay?size={size}") for _ in range(2)]
-    assert (first.body, shop.runs) == (b"1 tea" + b"\n\xff" * size, 1)
-    assert again.body == first.body if is_kept else again.problem == (410, "RESPONSE_NOT_KEPT")
+    assert first.body == b"1 tea" + b"\n\xff" * size
+    assert shop.runs == 1
+    if is_kept:
+        assert again.body == first.body
+    else:
+        assert again.problem == (410, "RESPONSE_NOT_KEPT")
 
 
 async def test_a_short_stream_is_stored_although_the_caller_has_gone(virtual, shop):
@@ -315,12 +363,15 @@ async def test_a_short_stream_is_stored_although_the_caller_has_gone(virtual, sh
     first.disconnect()
     shop.open.set()
     await first.task
-    assert ((await Call(app, "/stream?count=3")).body, shop.runs) == (b"0,1,2,", 1)
+    assert (await Call(app, "/stream?count=3")).body == b"0,1,2,"
+    assert shop.runs == 1
 
 
 @pytest.mark.parametrize(("kind", "first_chunk"), [("text/event-stream", b""), ("text/plain", b"0,1,2,3,4,5,")])
 async def test_an_endless_stream_flows_until_the_caller_goes(virtual, shop, kind, first_chunk):
-    app, path = shop.app(response_bytes_max=10), f"/stream?count=-1&kind={kind}"
+    """An event stream is passed on at once. Another stream is buffered until it exceeds the limit of 10 bytes."""
+    app = shop.app(response_bytes_max=10)
+    path = f"/stream?count=-1&kind={kind}"
     first = Call(app, path)
     await eventually(lambda: len(first.sent) > 20)
     assert first.sent[1]["body"] == first_chunk
@@ -332,6 +383,8 @@ async def test_an_endless_stream_flows_until_the_caller_goes(virtual, shop, kind
 
 
 async def test_the_application_is_offered_no_way_around_the_record(virtual, shop):
+    """The extension `pathsend` would send a body that the middleware cannot store, so it is hidden."""
+
     async def inner(scope, receive, send):
         await Response(",".join(scope["extensions"]))(scope, receive, send)
 
@@ -343,7 +396,8 @@ async def test_half_a_request_runs_nothing(virtual, shop):
     call = Call(shop.app(), body=[b"t"])
     call.disconnect()
     await call.task
-    assert (call.sent, shop.runs) == ([], 0)
+    assert call.sent == []
+    assert shop.runs == 0
 
 
 async def test_a_cancelled_request_keeps_its_key_until_its_response_is_stored(virtual, shop):
@@ -356,7 +410,9 @@ async def test_a_cancelled_request_keeps_its_key_until_its_response_is_stored(vi
     shop.open.set()
     await asyncio.sleep(100)
     assert (await Call(app, "/order")).headers["idempotent-replayed"] == "true"
-    assert (await shop.orders(), shop.mails, first.sent) == (["orders/1"], 1, [])
+    assert await shop.orders() == ["orders/1"]
+    assert shop.mails == 1
+    assert first.sent == []
 
 
 @pytest.mark.parametrize("has_anyio", [True, False])
@@ -378,17 +434,24 @@ async def test_a_hung_handler_is_cancelled_some_time_after_its_caller_has_gone(
         monkeypatch.delitem(sys.modules, "anyio")
     app = IdempotencyMiddleware(inner, shop.client, cancel_after=30)
     first = await shop.start(app)
-    await asyncio.sleep(40)  # a caller who waits sets no limit
+    # The 30 s do not begin while the caller is still waiting.
+    await asyncio.sleep(40)
     leave(first)
     await asyncio.sleep(25)
     assert "cancelling" not in caplog.text
     await asyncio.sleep(10)
     assert "cancelling request '-/k'" in caplog.text
-    assert (await Call(app)).problem == (409, "IN_PROGRESS")  # it is still cleaning up
+    # The handler is still cleaning up, so it keeps its key.
+    assert (await Call(app)).problem == (409, "IN_PROGRESS")
     await asyncio.sleep(20)
     shop.open.set()
-    assert ((await Call(app)).status, cleanups, first.sent) == (201, [1, 2], [])
-    assert first.task.cancelled() if leave is not Call.disconnect else first.task.result() is None
+    assert (await Call(app)).status == 201
+    assert cleanups == [1, 2]
+    assert first.sent == []
+    if leave is Call.disconnect:
+        assert first.task.result() is None
+    else:
+        assert first.task.cancelled()
 
 
 @pytest.mark.parametrize("cancel_after", [None, 30])
@@ -398,7 +461,8 @@ async def test_neither_a_handler_without_a_limit_nor_a_background_task_is_cancel
     await asyncio.sleep(20)
     shop.open.set()
     await first.task
-    assert (await shop.orders(), shop.mails) == (["orders/1"], 1)
+    assert await shop.orders() == ["orders/1"]
+    assert shop.mails == 1
 
 
 async def test_a_handler_keeps_its_key_while_it_waits_in_to_thread(virtual, shop, monkeypatch):
@@ -406,7 +470,8 @@ async def test_a_handler_keeps_its_key_while_it_waits_in_to_thread(virtual, shop
         await asyncio.to_thread(print)
         await asyncio.Event().wait()
 
-    thread = asyncio.get_running_loop().create_future()  # virtual time has no threads
+    # Virtual time has no threads, so this future stands for the thread's result.
+    thread = asyncio.get_running_loop().create_future()
     monkeypatch.setattr(asyncio.get_running_loop(), "run_in_executor", lambda *_: thread)
     first = Call(app := IdempotencyMiddleware(inner, shop.client, cancel_after=5))
     await asyncio.sleep(1)
@@ -415,13 +480,16 @@ async def test_a_handler_keeps_its_key_while_it_waits_in_to_thread(virtual, shop
     assert (await Call(app)).problem == (409, "IN_PROGRESS")
     thread.set_result(None)
     await asyncio.sleep(2)
-    assert not first.task.done()  # it has time to respond
+    # After its thread has ended, the handler gets time to respond before it is cancelled.
+    assert not first.task.done()
     await asyncio.wait_for(first.task, 10)
     assert not await shop.client.range("", prefix=True)
 
 
 @pytest.mark.parametrize(("status", "runs"), [(201, 1), (500, 2)])
 async def test_a_task_that_survives_the_cancellation_keeps_the_key(virtual, shop, caplog, status, runs):
+    """A shielded task outlives its cancelled handler. Its response is stored, unless the status is 500."""
+
     async def charge(*arguments):
         await shop.work()
         await Response(status_code=status)(*arguments)
@@ -434,24 +502,29 @@ async def test_a_task_that_survives_the_cancellation_keeps_the_key(virtual, shop
     assert (await Call(app)).problem == (409, "IN_PROGRESS")
     shop.open.set()
     await first.task
-    assert ((await Call(app)).status, shop.runs) == (status, runs)
+    assert (await Call(app)).status == status
+    assert shop.runs == runs
 
 
 @pytest.mark.parametrize(
     ("name", "broken"), [("context_of", lambda _: contextvars.Context()), ("future_of", lambda task: task._renamed)]
 )
 async def test_a_handler_that_cannot_be_inspected_is_not_cancelled(virtual, shop, monkeypatch, caplog, name, broken):
+    """The middleware reads private parts of asyncio to see what a task waits for. `broken` makes that fail."""
     monkeypatch.setattr(waits, name, broken)
     first = await shop.start(app := shop.app(cancel_after=5))
     first.disconnect()
     await asyncio.sleep(20)
     shop.open.set()
     await first.task
-    assert ((await Call(app)).status, shop.runs) == (201, 1)
+    assert (await Call(app)).status == 201
+    assert shop.runs == 1
     assert "cannot cancel request" in caplog.text
 
 
 async def test_a_task_is_not_inspected_after_its_request(virtual, shop, monkeypatch):
+    """The middleware follows each step of a cancelled request's tasks with `executor_jobs`, until the response."""
+
     async def inner(*arguments):
         tasks.append(asyncio.create_task(tick()))
         try:
@@ -463,7 +536,8 @@ async def test_a_task_is_not_inspected_after_its_request(virtual, shop, monkeypa
         for _ in range(20):
             await asyncio.sleep(1)
 
-    tasks, inspected = [], []
+    tasks = []
+    inspected = []
     first = await shop.start(IdempotencyMiddleware(inner, shop.client, cancel_after=5))
     first.disconnect()
     await first.task
@@ -473,6 +547,8 @@ async def test_a_task_is_not_inspected_after_its_request(virtual, shop, monkeypa
 
 
 async def test_a_client_that_a_cancelled_handler_has_connected_does_not_keep_the_key(virtual, shop):
+    """The background tasks of a client that the handler first used do not count as surviving work of the request."""
+
     async def inner(*_):
         await client.get("price")
         async with client.lock("till"):
@@ -492,6 +568,11 @@ async def test_a_client_that_a_cancelled_handler_has_connected_does_not_keep_the
 async def test_a_response_that_the_disconnect_has_caused_or_cut_is_not_stored(
     virtual, shop, status, has_begun, is_stored
 ):
+    """The handler finishes its response only when it hears of the disconnect.
+
+    A whole 201 is stored. A 499, which reports the disconnect, and a response that had begun before it are not.
+    """
+
     async def inner(scope, receive, send):
         messages = [{"type": "http.response.start", "status": status}, {"type": "http.response.body"}]
         await receive()
@@ -530,6 +611,7 @@ async def test_a_cancelled_request_ends_its_endless_stream(virtual, shop, is_flo
     await asyncio.sleep(1)
     shop.open.set()
     await asyncio.sleep(5)
+    # `_call_app` is the task in which the middleware runs the application.
     assert not [task for task in asyncio.all_tasks() if "_call_app" in repr(task)]
 
 
@@ -551,7 +633,8 @@ async def test_another_host_or_organization_does_not_get_the_response(virtual, s
     await Call(app, headers=[(name, "one")])
     assert (await Call(app, headers=[(name, "two")])).problem == (422, "KEY_REUSED")
     assert (await Call(app)).problem == (422, "KEY_REUSED")
-    assert ((await Call(app, headers=[(name.title(), "one")])).status, shop.runs) == (201, 1)
+    assert (await Call(app, headers=[(name.title(), "one")])).status == 201
+    assert shop.runs == 1
 
 
 @pytest.mark.parametrize("name", ["x-consumer-id", "x-ms-client-principal-id", "x-client-id", "x-ssl-client-dn"])
@@ -567,11 +650,13 @@ async def test_an_honest_retry_passes_the_strict_rule(virtual, shop, caplog):
     for number in (1, 2):
         headers = [("host", f"127.0.0.{number}:800{number}"), *((name, str(number)) for name in names)]
         assert (await Call(app, headers=headers)).status == 201
-    assert (shop.runs, caplog.text) == (1, "")
+    assert shop.runs == 1
+    assert caplog.text == ""
 
 
 @pytest.mark.parametrize("filler", [0, 100])
 async def test_an_unknown_header_that_differs_is_refused_or_named(virtual, shop, caplog, filler):
+    """With `strict`, the retry is refused. Otherwise the header is logged, or "*" if there are more than 64 headers."""
     first, second = ([*((f"a{n}", "") for n in range(filler)), ("x-zone", zone)] for zone in "12")
     await Call(shop.app(), headers=first)
     assert (await Call(shop.app(strict=True), headers=second)).problem == (422, "KEY_REUSED")
@@ -593,10 +678,12 @@ async def test_a_signature_or_a_refreshed_token_is_not_another_caller(virtual, s
 
 @pytest.mark.parametrize(("name", "form"), [("x-forwarded-host", "{}"), ("forwarded", "for=127.0.0.1;host={}")])
 async def test_a_balancer_may_put_each_backend_in_the_host_header(virtual, shop, name, form):
+    """Only the public host, which the balancer forwards, is compared. The third request has another one."""
     app = shop.app()
     hosts = [("web-1", "one"), ("web-2", "one"), ("web-1", "two")]
     calls = [[("host", backend), (name, form.format(public))] for backend, public in hosts]
-    assert ([(await Call(app, headers=headers)).status for headers in calls], shop.runs) == ([201, 201, 422], 1)
+    assert [(await Call(app, headers=headers)).status for headers in calls] == [201, 201, 422]
+    assert shop.runs == 1
 
 
 @pytest.mark.parametrize("name", ["host", "x-client-id", "x-zone"])
@@ -628,18 +715,21 @@ async def test_a_handler_that_outlasts_its_callers_deadline_is_stored_with_its_b
     shop.open.set()
     assert (await first).problem == (503, "UNAVAILABLE")
     assert (await Call(app, "/order")).headers["idempotent-replayed"] == "true"
-    assert (await shop.orders(), shop.mails) == (["orders/1"], 1)
+    assert await shop.orders() == ["orders/1"]
+    assert shop.mails == 1
 
 
 async def test_the_digests_of_headers_outlive_an_upgrade(virtual, shop):
+    """Later releases compare retries with these stored digests, so the digests must never change."""
     await Call(shop.app(), headers=[("Host", "One:80"), ("x-zone", "1"), ("authorization", "ada")])
     line = (await shop.client.get("idempotency/.once/answers/-/k")).value.split(b"\n")[1]
     assert json.loads(line)["sender"] == {"host": "02a619855ce560b5", "x-zone": "f8b7a54a05912562"}
 
 
 async def test_a_record_without_its_sender_replays(virtual, shop):
-    """As 0.4.0 has stored it."""
-    app, key = shop.app(strict=True), "idempotency/.once/answers/-/k"
+    """Release 0.4.0 stored no digests of the sender's headers. Such a record passes even the strict comparison."""
+    app = shop.app(strict=True)
+    key = "idempotency/.once/answers/-/k"
     first = await Call(app, headers=[("host", "one")])
     once_line, line, body = (await shop.client.get(key)).value.split(b"\n", 2)
     head = {name: value for name, value in json.loads(line).items() if name != "sender"}
@@ -653,8 +743,10 @@ async def test_a_worker_that_lost_the_key_sends_no_success(virtual, shop):
     await shop.client.revoke_lease((await shop.client.get("idempotency/.once/owners/-/k")).lease)
     successor = await shop.start(app, "/order")
     shop.open.set()
-    assert ((await slow).problem, (await successor).status) == ((503, "UNAVAILABLE"), 200)
-    assert (await shop.orders(), shop.mails) == (["orders/2"], 1)
+    assert (await slow).problem == (503, "UNAVAILABLE")
+    assert (await successor).status == 200
+    assert await shop.orders() == ["orders/2"]
+    assert shop.mails == 1
 
 
 async def test_an_outage_gets_503(virtual, shop):
@@ -664,7 +756,9 @@ async def test_an_outage_gets_503(virtual, shop):
     shop.open.set()
     async with asyncio.timeout(15):
         refused = await Call(app, key="new")
-    assert (refused.problem, refused.headers["retry-after"], shop.runs) == ((503, "UNAVAILABLE"), "1", 1)
+    assert refused.problem == (503, "UNAVAILABLE")
+    assert refused.headers["retry-after"] == "1"
+    assert shop.runs == 1
     assert (await running).problem == (503, "UNAVAILABLE")
     shop.node.start()
     await asyncio.sleep(60)
@@ -675,13 +769,18 @@ async def test_an_outage_gets_503(virtual, shop):
 async def test_a_full_quota_gets_503(virtual, shop):
     await shop.client.quotas.set("idempotency/", max_keys=1)
     await shop.client.put("idempotency/other", "")
-    assert ((await Call(shop.app())).problem, shop.runs) == ((503, "UNAVAILABLE"), 0)
+    assert (await Call(shop.app())).problem == (503, "UNAVAILABLE")
+    assert shop.runs == 0
 
 
 async def test_the_lifespan_passes_through_and_closes_only_the_default_client(virtual, shop, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", shop.node.config.listen_client)
-    for client, leases_left in ((None, 1), (shop.client, 3)):  # each client has one for records and one for claims
-        app, events, answers = shop.app(client=client), asyncio.Queue(), asyncio.Queue()
+    # A client has one lease for stored responses, which outlives it, and one for running requests. The default client
+    # stores the response and is closed, which leaves 1 lease. The given client stays open, and adds 2.
+    for client, leases_left in ((None, 1), (shop.client, 3)):
+        app = shop.app(client=client)
+        events = asyncio.Queue()
+        answers = asyncio.Queue()
         lifespan = asyncio.create_task(app({"type": "lifespan"}, events.get, answers.put))
         events.put_nowait({"type": "lifespan.startup"})
         assert await answers.get() == {"type": "lifespan.startup.complete"}
@@ -694,14 +793,18 @@ async def test_the_lifespan_passes_through_and_closes_only_the_default_client(vi
 
 @pytest.mark.parametrize("ends", [True, False])
 async def test_the_application_shuts_down_after_the_handlers_of_cancelled_requests(virtual, shop, ends):
-    app, events, answers = shop.app(), asyncio.Queue(), asyncio.Queue()
+    """The shutdown waits for up to 10 s. A handler that `ends` in that time has its response stored."""
+    app = shop.app()
+    events = asyncio.Queue()
+    answers = asyncio.Queue()
     lifespan = asyncio.create_task(app({"type": "lifespan"}, events.get, answers.put))
     events.put_nowait({"type": "lifespan.startup"})
     await answers.get()
     (await shop.start(app)).task.cancel()
     events.put_nowait({"type": "lifespan.shutdown"})
     await asyncio.sleep(5)
-    assert answers.empty()  # the handler may need the application's database
+    # The application must not shut down yet, because the handler may need its database.
+    assert answers.empty()
     if ends:
         shop.open.set()
     await asyncio.wait_for(lifespan, 6)
@@ -714,6 +817,7 @@ async def test_a_key_expires(virtual, shop):
     await Call(app)
     await asyncio.sleep(95)
     assert (await Call(app)).body == b"1 tea"
+    # A response may stay up to 10% longer than `keep`.
     await asyncio.sleep(25)
     assert (await Call(app, body=b"gin")).body == b"2 gin"
 

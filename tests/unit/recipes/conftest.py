@@ -12,6 +12,7 @@ from tests.unit.recipes.store import CountingClient, Store
 
 @pytest.fixture
 def store(virtual: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    """Start one real node in virtual time, and close its clients after the test."""
     store = Store(virtual, monkeypatch)
     yield store
     for client in store.clients:
@@ -20,4 +21,5 @@ def store(virtual: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
 
 @pytest.fixture
 def make(store: Store) -> Callable[[], CountingClient]:
+    """Return a function that creates a new client of the node in `store`."""
     return lambda: CountingClient(store)

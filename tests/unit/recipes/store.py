@@ -1,4 +1,8 @@
-"""A real node in virtual time, as the recipes' tests see it, and real clients that count requests and lose answers."""
+"""One real node in virtual time, and real clients of it that count their requests and can lose answers.
+
+The node and the SDK are the product's code. The clock, the network and the disk are simulated, and the network has no
+delay. `Lease.__init__` is wrapped only to remember each client's `Lease` objects.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +24,13 @@ _is_in_request = contextvars.ContextVar("is_in_request", default=False)
 
 
 class Store:
-    """The data of a cluster of one."""
+    """A cluster of one node, whose keys and leases a test can inspect and change without a client."""
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
         self.cluster, cluster.network.delay_s = cluster, 0.0
         [self.member] = cluster.run(cluster.start())
-        self.lose = 0  # this many of the next writes are done, but their answers are lost
+        # This many of the next writes are executed, but their answers are lost.
+        self.lose = 0
         self._handles: dict[int, Lease] = {}  # the clients' objects, by lease id
         create = Lease.__init__
 
@@ -39,6 +44,7 @@ class Store:
 
     @property
     def items(self) -> dict[bytes, KeyValue]:
+        """All keys that the node stores, read directly from its state machine."""
         found = self._api.machine.range(RangeRequest(key=b"\0", range_end=b"\0")).kvs
         return {
             kv.key: KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
@@ -47,6 +53,7 @@ class Store:
 
     @property
     def leases(self) -> dict[int, Lease]:
+        """The leases that exist on the node, by ID, each as the `Lease` object of the client that granted it."""
         return {id: self._handles[id] for id in self._api.machine.leases}
 
     async def _propose(self, kind: CommandKind, request: Any) -> None:
@@ -75,7 +82,10 @@ class Store:
 
 
 class CountingClient(AsyncClient):
-    """`reads` counts requests for keys. The SDK's own retries would hide a lost answer, so it is lost above them."""
+    """A real client that counts its requests for keys in `reads`, and loses answers while `store.lose` is positive.
+
+    `reads` counts writes too. The SDK's own retries would hide a lost answer, so the answer is lost above them.
+    """
 
     def __init__(self, store: Store) -> None:
         super().__init__(store.member.config.listen_client)
@@ -83,6 +93,7 @@ class CountingClient(AsyncClient):
         store.clients.append(self)
 
     async def request(self, send: Callable[[], Awaitable[Any]], *, writes: bool) -> Any:
+        """Send one request. Tests override this method to delay or refuse requests."""
         self.reads += 1
         result = await send()
         if writes and self.store.lose:

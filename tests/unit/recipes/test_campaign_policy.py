@@ -1,4 +1,7 @@
-"""Both `LeaderTask`s pause between campaigns by one policy."""
+"""The asyncio and the blocking `LeaderTask` pause between failed campaigns by one policy, `CampaignPolicy`.
+
+The client is a mock, and the tests replace the call with which a task sleeps, in order to read its pauses.
+"""
 
 import asyncio
 from unittest import mock
@@ -12,7 +15,7 @@ from raftkv.recipes.coordination import leader_task
 
 
 def client_in_an_outage(kind):
-    """Three campaigns fail, and the fourth finds the client closed."""
+    """Return a mock client whose first three campaigns fail, and whose fourth finds the client closed."""
     client, errors = mock.MagicMock(kind), [Unavailable("down")] * 3 + [Closed("closed")]
     client.election = mock.MagicMock()
     campaign = client.election().campaign()
@@ -20,11 +23,13 @@ def client_in_an_outage(kind):
     return client
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def backoff_without_jitter(monkeypatch):
+    """Replace the random pauses with pauses that start at 1 s and double up to 3 s: 1, 2, 3, 3 and so on."""
     monkeypatch.setattr(leader_task, "BACKOFF", Backoff(1.0, 3.0))
 
 
+@pytest.mark.usefixtures("backoff_without_jitter")
 async def test_the_asyncio_task_backs_off():
     task = LeaderTask(client_in_an_outage(AsyncClient), "job", asyncio.sleep, record=False)
     with mock.patch("asyncio.sleep") as sleep, pytest.raises(Closed):
@@ -32,19 +37,23 @@ async def test_the_asyncio_task_backs_off():
     assert [call.args[0] for call in sleep.call_args_list] == [1, 2, 3]
 
 
+@pytest.mark.usefixtures("backoff_without_jitter")
 @pytest.mark.parametrize(
     ("options", "pauses"), [({"pause_s": None}, [1, 2, 3]), ({}, [0.5] * 3), ({"pause_s": 0}, [0] * 3)]
 )
 def test_the_blocking_task_backs_off_unless_it_has_a_fixed_pause(options, pauses):
+    """The blocking task has a fixed pause of 0.5 s by default, and backs off only with `pause_s=None`."""
     task = blocking.LeaderTask(client_in_an_outage(Client), "job", print, record=False, **options)
     with mock.patch.object(task._stopped, "wait", return_value=False) as wait, pytest.raises(Closed):
         task.run()
     assert [call.args[0] for call in wait.call_args_list] == pauses
 
 
+@pytest.mark.usefixtures("backoff_without_jitter")
 @pytest.mark.parametrize("is_outage", [False, True])
 @pytest.mark.parametrize(("led_s", "pause_s"), [(9, 3), (11, 1)])
 def test_only_a_long_leadership_resets_the_backoff(led_s, pause_s, is_outage):
+    """A leadership of more than 10 s resets the pause to 1 s, whether it ends with an outage or with a lost lock."""
     clock = mock.Mock(return_value=0)
     policy = leader_task.CampaignPolicy("job", clock)
     assert [policy.next_campaign() for _ in range(2)] == [1, 2]

@@ -1,4 +1,9 @@
-"""Closing a client ends its recipes in the documented way, and leaves nothing. The node is real, in virtual time."""
+"""Closing a client ends its recipes in the documented way, and leaves no lease, task or logged error behind.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.leases` has the
+leases that exist on the node. `store.member` is the node, and `store.member.loop.stall(s)` freezes it for s seconds.
+The put of "warm" only connects a client, so that its next request is sent at once.
+"""
 
 import asyncio
 
@@ -60,6 +65,7 @@ async def test_a_close_frees_a_lock_whose_block_is_just_ending(make, store, capl
 async def test_a_close_during_the_grant_of_a_recipe_s_own_lease_raises_closed(make, store, kind):
     client = make()
     await client.put("warm", "up")
+    # The node is frozen, so the grant of the recipe's lease is still unanswered at the close.
     store.member.loop.stall(0.02)
     calling = asyncio.create_task(CALLS_WITH_A_LEASE[kind](client))
     await asyncio.sleep(0.01)
@@ -136,6 +142,7 @@ async def test_saga_work_waits_for_its_steps_if_it_is_cancelled_just_after_the_c
 async def test_a_scheduled_run_that_meets_a_closed_client_fails_only_if_that_is_another_client(
     make, caplog, closed_client, error_count
 ):
+    """`Closed` from the task's own client is an ordinary stop. From another client, it is logged as a failure."""
     client = make()
     used = client if closed_client == "its own" else make()
     is_running = asyncio.Event()

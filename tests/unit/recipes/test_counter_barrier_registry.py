@@ -1,4 +1,12 @@
-"""Counters, barriers, registries and leader tasks, with lost answers, wrong data and lost leases."""
+"""Counters, barriers, queues, registries and leader tasks, with lost answers, wrong data and lost leases.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. The client is a
+`CountingClient`, whose `reads` counts all its requests for keys, and whose transactions go through `commit`.
+`store.items` and `store.leases` show the keys and leases on the node, the latter as the `Lease` objects of their
+clients. `store.expire(lease)` tells the holder that the lease is lost, and ends the lease on the node.
+`store.end_lease` ends a lease without telling the holder. After `store.lose = n`, the next n writes are executed but
+raise OutcomeUnknown. `quiet(ms)` sleeps, by default for 60 ms, so that all pending work settles.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +36,7 @@ from tests.support.waiting import eventually
 from tests.unit.recipes.store import CountingClient, Store, quiet
 
 Make = Callable[[], CountingClient]
+# This is the key of the instance "1" of the service "billing".
 KEY = b"services/.registry/billing/1"
 
 
@@ -43,14 +52,15 @@ async def test_every_change_counts(make: Make) -> None:
     async with asyncio.TaskGroup() as group:
         for _ in range(6):
             group.create_task(add())
-    assert await Counter(make(), "c").value() == 90
+    assert await Counter(make(), "c").value() == 6 * 5 * 3
 
 
 async def test_an_object_does_not_compete_with_itself(make: Make) -> None:
     client = make()
     counter = Counter(client, "c")
     await asyncio.gather(*(counter.add() for _ in range(20)))
-    assert client.reads == 40  # one read and one change each
+    # Each of the 20 additions costs one read and one write, so none was retried after a conflict.
+    assert client.reads == 40
 
 
 async def test_bounds_are_kept(make: Make) -> None:
@@ -81,6 +91,8 @@ async def test_a_value_that_is_no_number_is_not_overwritten(make: Make, store: S
 
 async def test_a_change_that_always_loses_the_race_raises_at_its_deadline(make: Make, store: Store) -> None:
     class Overtaken(CountingClient):
+        """Lets another client change the counter before each transaction."""
+
         async def commit(self, *arguments: object, **more: object) -> object:  # type: ignore[override]
             await make().put("c/.counter/value", "1")
             return await super().commit(*arguments, **more)  # type: ignore[arg-type]
@@ -91,6 +103,8 @@ async def test_a_change_that_always_loses_the_race_raises_at_its_deadline(make: 
 
 async def test_the_timeout_includes_the_wait_for_other_changes_through_the_same_object(store: Store) -> None:
     class Silent(CountingClient):
+        """Never gets an answer to a transaction."""
+
         async def commit(self, *arguments: object, **more: object) -> object:  # type: ignore[override]
             return await asyncio.Event().wait()
 
@@ -142,6 +156,7 @@ async def test_invalid_priorities_are_refused(priority: int, make: Make) -> None
 
 
 async def test_any_number_of_claimed_items_is_skipped(make: Make) -> None:
+    """The search for a free item passes 70 claimed items, which is more than its first page of 32."""
     queue = Queue(make(), "q")
     for number in range(80):
         await queue.put(str(number))
@@ -154,6 +169,8 @@ async def test_any_number_of_claimed_items_is_skipped(make: Make) -> None:
 
 async def test_an_item_claimed_between_read_and_removal_is_not_removed(make: Make, store: Store) -> None:
     class Overtaken(CountingClient):
+        """Lets another consumer claim the first item just before this client's first write."""
+
         jobs: list[object] = []  # noqa: RUF012
 
         async def commit(self, branches: Branches, **more: object) -> TxnResult:  # type: ignore[override]
@@ -178,6 +195,8 @@ async def test_the_end_of_a_claim_by_its_own_holder_is_no_loss(store: Store, mak
     """The watch on the claim's key may hear of the deletion before the answer to it arrives."""
 
     class SlowAnswers(CountingClient):
+        """Delays the answer to each transaction, so that the watch event arrives first."""
+
         async def commit(self, branches: Branches, **more: object) -> TxnResult:  # type: ignore[override]
             result = await super().commit(branches, **more)  # type: ignore[arg-type]
             await quiet()
@@ -187,7 +206,8 @@ async def test_the_end_of_a_claim_by_its_own_holder_is_no_loss(store: Store, mak
     queue = Queue(SlowAnswers(store), "q")
     await queue.put("x")
     async with queue.take() as job:
-        job._acquisition._start_key_watch()  # as after a third of the ttl
+        # A claim starts to watch its key only after a while, so the test starts that watch now.
+        job._acquisition._start_key_watch()
         await quiet()
         await job.done(Put("result", "1"))
     assert store.items[b"result"].value == b"1"
@@ -216,11 +236,15 @@ async def test_a_lost_instance_registers_again(how: str, make: Make, store: Stor
 
 
 async def test_an_instance_replaces_the_key_of_its_own_lost_lease_but_no_other(make: Make, store: Store) -> None:
-    """The lease is lost by our clock; the cluster has not ended it yet."""
+    """The client regards its lease as lost while the node still has the lease and its key.
+
+    The instance overwrites that key under a new lease. Another process with the same instance ID is refused.
+    """
     registry = Registry(make())
     async with registry.register("billing", "here", id="1") as registration:
         old = store.items[KEY].lease
         lease = store.leases[old]
+        # The client must not revoke the old lease, because that would delete the key.
         lease.abandon = lambda: None  # type: ignore[method-assign]
         lease.end("no renewal was confirmed")
         async with asyncio.timeout(10):
@@ -235,7 +259,7 @@ async def test_an_instance_replaces_the_key_of_its_own_lost_lease_but_no_other(m
 
 
 class Refusing(CountingClient):
-    """Refuses writes with a final error, while `failure` is set."""
+    """Refuses writes with a permanent error while `refusing` is set."""
 
     refusing = False
 
@@ -275,7 +299,7 @@ async def test_a_refused_update_changes_nothing(store: Store) -> None:
 
 
 async def test_an_update_that_cannot_be_stored_changes_nothing(make: Make, store: Store) -> None:
-    """Otherwise the instance could not register again after the loss of its lease."""
+    """An update that is not JSON is not remembered, so the instance can register again after losing its lease."""
     async with Registry(make()).register("billing", "here", id="1") as registration:
         with pytest.raises(TypeError):
             await registration.update(metadata={"zone": object()})  # type: ignore[dict-item]
@@ -314,7 +338,10 @@ async def test_invalid_service_names_are_refused(bad: str, make: Make) -> None:
 
 
 class FakeElection:
-    """The holder of the only permit leads."""
+    """An election in which the holder of the only permit of the semaphore "boss" leads.
+
+    The next `refusals` campaigns fail as in an outage.
+    """
 
     def __init__(self, client: CountingClient) -> None:
         self.client = client
@@ -328,12 +355,17 @@ class FakeElection:
 
 
 def task_of(client: CountingClient, work: Callable[..., object]) -> tuple[LeaderTask[object], FakeElection]:
+    """Return a leader task that campaigns in a `FakeElection`, and that election."""
     election = FakeElection(client)
     client.election = lambda name, ttl: election  # type: ignore[assignment, method-assign, misc]
     return LeaderTask(client, "boss", work), election  # type: ignore[arg-type]
 
 
 async def test_work_starts_again_after_leadership_was_lost(make: Make, store: Store) -> None:
+    """After two failed campaigns, the task leads three times, each with a greater fencing token.
+
+    The first leadership ends with its lease, the second with LockLost from the work, and the third with a result.
+    """
     fences: list[int] = []
 
     async def work(leadership: object) -> str:
@@ -363,11 +395,12 @@ async def test_an_error_of_the_work_is_raised_after_resigning(error: Exception, 
     task, _ = task_of(make(), work)
     with pytest.raises(type(error)):
         await task.run()
+    # The permit is free only if the task has resigned.
     await Semaphore(make(), "boss", 1).permit().acquire(timeout=20)
 
 
-class Campaign:
-    """Leads at once. `entering` fails the campaign, `leaving` the resignation."""
+class FakeCampaign:
+    """A campaign that leads at once. It raises `entering` instead of leading, and `leaving` when it resigns."""
 
     held = True
     _acquisition = None
@@ -379,7 +412,7 @@ class Campaign:
     def when_lost(self, callback: object) -> None:
         """It is never lost."""
 
-    def __enter__(self) -> Campaign:
+    def __enter__(self) -> FakeCampaign:
         if self.entering is not None:
             raise self.entering
         return self
@@ -388,33 +421,35 @@ class Campaign:
         if self.leaving is not None:
             raise self.leaving
 
-    async def __aenter__(self) -> Campaign:
+    async def __aenter__(self) -> FakeCampaign:
         return self.__enter__()
 
     async def __aexit__(self, *error: object) -> None:
         self.__exit__(*error)
 
 
-class Campaigns:
+class ScriptedElectionClient:
     """A client whose elections have the given campaigns, one after the other."""
 
     async_client = None
 
-    def __init__(self, *campaigns: Campaign) -> None:
+    def __init__(self, *campaigns: FakeCampaign) -> None:
         self.left = list(campaigns)
 
-    def election(self, name: str, ttl: float) -> Campaigns:
+    def election(self, name: str, ttl: float) -> ScriptedElectionClient:
         return self
 
-    def campaign(self, value: object) -> Campaign:
+    def campaign(self, value: object) -> FakeCampaign:
         return self.left.pop(0)
 
 
-async def run_leader_task(kind: str, client: Campaigns) -> object:
+async def run_leader_task(kind: str, client: ScriptedElectionClient) -> object:
+    """Run an asyncio or a blocking leader task whose work returns "done", and return the task's result."""
     if kind == "blocking":
         task = blocking.LeaderTask(client, "boss", lambda leadership: "done", pause_s=0.01, record=False)  # type: ignore[arg-type]
-        with mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership") as wrapper:  # it needs a real leadership
-            wrapper.return_value._lock = Campaign(None, None)
+        # The blocking task's wrapper needs a real leadership, so it is replaced too.
+        with mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership") as wrapper:
+            wrapper.return_value._lock = FakeCampaign(None, None)
             return await asyncio.to_thread(task.run)
 
     async def work(leadership: object) -> str:
@@ -426,19 +461,19 @@ async def run_leader_task(kind: str, client: Campaigns) -> object:
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
 @pytest.mark.parametrize("error", [LockLost("x"), Unavailable("x"), OutcomeUnknown("x"), Closed("x")])
 async def test_the_result_of_the_work_is_returned_although_resigning_failed(error: Exception, kind: str) -> None:
-    assert await run_leader_task(kind, Campaigns(Campaign(None, error))) == "done"
+    assert await run_leader_task(kind, ScriptedElectionClient(FakeCampaign(None, error))) == "done"
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
 async def test_a_campaign_with_an_unknown_outcome_is_repeated(kind: str) -> None:
-    client = Campaigns(Campaign(OutcomeUnknown("x"), None), Campaign(None, None))
+    client = ScriptedElectionClient(FakeCampaign(OutcomeUnknown("x"), None), FakeCampaign(None, None))
     assert await run_leader_task(kind, client) == "done"
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
 async def test_a_campaign_of_a_closed_client_is_not_repeated(kind: str) -> None:
     with pytest.raises(Closed):
-        await run_leader_task(kind, Campaigns(Campaign(Closed("x"), None)))
+        await run_leader_task(kind, ScriptedElectionClient(FakeCampaign(Closed("x"), None)))
 
 
 async def test_cancelling_it_cancels_the_work(make: Make) -> None:
@@ -457,4 +492,5 @@ async def test_cancelling_it_cancels_the_work(make: Make) -> None:
     with pytest.raises(asyncio.CancelledError):
         await running
     assert ended == [True]
+    # The permit is free only if the task has resigned.
     await Semaphore(make(), "boss", 1).permit().acquire(timeout=20)

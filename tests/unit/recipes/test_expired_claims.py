@@ -1,4 +1,10 @@
-"""An answer is stored after its claim has expired, but never if another one may have come and gone."""
+"""`once` and sagas store a result after its claim has expired, but never if another result may have come and gone.
+
+A worker *claims* an ID with a key under a lease. It stores the function's answer and its buffered writes in one
+transaction, which is a call of `client.commit`. The answer expires after `keep` seconds. Each function here writes the
+key "effect", whose version therefore counts how often the writes were applied. `make()` returns a new client of one
+real node, which starts empty and runs in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +17,10 @@ from raftkv.recipes import Saga, Step, current_attempt, once
 
 
 async def test_writes_are_not_repeated_after_their_unconfirmed_answer_has_expired(virtual, make):
+    """The transaction succeeds, but its response is lost, and the answer expires before the worker can retry.
+
+    The worker can no longer tell whether it has stored the answer, so it must raise instead of writing again.
+    """
     client = make()
     commit = client.commit
 
@@ -32,6 +42,10 @@ async def test_writes_are_not_repeated_after_their_unconfirmed_answer_has_expire
 
 @pytest.mark.parametrize("pause_s", [0, 60])
 async def test_a_slow_commit_does_not_follow_a_successors_expired_answer(virtual, make, pause_s):
+    """While the transaction is delayed, the claim expires and a successor runs the same ID.
+
+    The delayed transaction is refused, even if the successor's answer, which is kept for 30 s, has expired by then.
+    """
     client = make()
     commit = client.commit
 
@@ -57,7 +71,12 @@ async def test_a_slow_commit_does_not_follow_a_successors_expired_answer(virtual
 
 @pytest.mark.parametrize("is_noticed", [False, True])
 async def test_finished_steps_are_stored_once_although_their_claims_have_expired(virtual, make, is_noticed):
-    client, runs = make(), []
+    """Both steps revoke their own claim, and no other worker takes over. Each still runs and writes exactly once.
+
+    With `is_noticed`, the step lasts until the worker has learned of the loss.
+    """
+    client = make()
+    runs = []
 
     async def step(attempt):
         runs.append(attempt.id)
@@ -66,4 +85,6 @@ async def test_finished_steps_are_stored_once_although_their_claims_have_expired
         await asyncio.sleep(20 if is_noticed else 0)
 
     state = await Saga(client, "s", [Step(step, name=name) for name in "ab"]).run(1)
-    assert (state.status, len(runs), (await client.get("effect")).version) == ("completed", 2, 2)
+    assert state.status == "completed"
+    assert len(runs) == 2
+    assert (await client.get("effect")).version == 2

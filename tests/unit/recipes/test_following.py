@@ -1,4 +1,9 @@
-"""`follow`: one state for each revision, and complete differences after a compaction."""
+"""`follow` yields one state for each revision, and the complete differences after a compaction.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. A client's `reads` counts
+its requests for keys. `store.change_and_compact_unseen` disconnects all clients, puts the given keys, deletes those
+whose value is None, and compacts the history. A watch then cannot resume, so `follow` must read the keys again.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,8 @@ async def test_each_revision_gives_one_state(make: Make) -> None:
     async with aclosing(follow(client, "config/")) as states:
         first = await next_of(states)
         assert values(first) == {"config/a": "1"}
-        assert (first.changed, first.deleted) == (tuple(first.items.values()), ())
+        assert first.changed == tuple(first.items.values())
+        assert first.deleted == ()
         await client.put("config/a", "2")
         await client.commit(Branches((), (Delete("config/a"), Put("config/b", "3"))))
         await client.put("config/b", "4")
@@ -47,11 +53,14 @@ async def test_each_revision_gives_one_state(make: Make) -> None:
     ]
     assert third.deleted == (b"config/a",)
     assert [item.text for item in third.changed] == ["3"]
-    assert first.revision + 1 < second.revision + 1 == third.revision == fourth.revision - 1
+    assert first.revision < second.revision
+    assert third.revision == second.revision + 1
+    assert fourth.revision == third.revision + 1
     found = third.get("config/b")
     assert found is not None
     assert found.text == "3"
     assert third.get(b"config/a") is None
+    # Later changes have not altered the first state.
     assert values(first) == {"config/a": "1"}
 
 
@@ -85,6 +94,7 @@ async def test_a_compaction_without_changes_gives_no_state(make: Make, store: St
         await next_of(states)
         await store.change_and_compact_unseen(("other", "1"), ("other", "2"), ("other", "3"))
         waiting = asyncio.ensure_future(next_of(states))
+        # The second read is the one after the compaction. It must yield no state, so the next state has "c/a".
         await eventually(lambda: client.reads == 2)
         await client.put("c/a", "1")
         assert values(await waiting) == {"c/a": "1"}
@@ -104,6 +114,7 @@ class Failing(CountingClient):
 
 
 async def test_only_the_first_read_may_fail(store: Store, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An outage at the first read is raised. A later read is retried, and ends the iteration if the client closes."""
     monkeypatch.setattr(following, "RETRY_DELAY_S", 0.001)
     with pytest.raises(Unavailable):
         await anext(follow(Failing(store, Unavailable("x")), "c/"))

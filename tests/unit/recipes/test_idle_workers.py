@@ -1,4 +1,10 @@
-"""An asyncio worker carries on after a loss or an outage, or logs why not. The node is real, in virtual time."""
+"""An asyncio worker carries on after a lost lease or an outage, or logs why it does not.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.member` is the node,
+and `store.leases` has its leases. `store.expire(lease)` tells the holder that the lease is lost, and ends the lease on
+the node. A lasting outage is logged as an error soon after it begins and then once a minute, so 100 s of outage give
+two errors.
+"""
 
 import asyncio
 import contextlib
@@ -19,6 +25,7 @@ async def lose_all_leases(store):
 
 
 async def return_when_cancelled(leadership):
+    """Work for a long time, and swallow the cancellation with which a leader task reports a loss or a stop."""
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.sleep(1000)
     return "cleaned up"
@@ -39,7 +46,10 @@ async def test_a_background_task_campaigns_again_if_its_work_returns_after_a_los
 
 @pytest.mark.parametrize(("guarded_by", "times_led"), [("its leadership", 2), ("another lock", 1)])
 async def test_a_rejected_write_reveals_the_loss_of_the_lock_that_guards_it(make, guarded_by, times_led):
-    """The work learns of the loss from the cluster's answer, before its lock has noticed anything."""
+    """The work learns of a loss from a rejected write, before its lock has noticed anything, and then returns.
+
+    The task campaigns again only if the lost lock was its leadership.
+    """
     client = make()
     operator = make()
 
@@ -69,6 +79,8 @@ async def test_run_returns_and_logs_an_error_if_its_work_returns_after_a_loss(ma
 
 
 async def test_work_that_has_returned_before_the_loss_is_not_repeated(virtual, make, store):
+    """The work cuts the network for 20 s and returns. The lease of 2 s then expires while the task resigns."""
+
     async def finish_as_an_outage_begins(leadership):
         virtual.network.cut(store.member.name, "clients", 20)
 
@@ -80,6 +92,7 @@ async def test_work_that_has_returned_before_the_loss_is_not_repeated(virtual, m
 
 async def test_a_task_that_is_stopped_after_a_loss_neither_campaigns_nor_logs(make, store, caplog):
     async def clean_up_slowly(leadership):
+        """Survive the cancellation by the loss, and return at the cancellation by the end of the task's block."""
         await return_when_cancelled(leadership)
         await return_when_cancelled(leadership)
 
@@ -206,6 +219,7 @@ async def test_workers_whose_attempts_are_minutes_apart_still_log_an_outage_as_a
         await asyncio.sleep(400)
         store.member.start()
 
+    # Each error begins with "raftkv" and the name of its recipe.
     sources = {error.split()[1].rstrip(":") for error in logged(caplog, "ERROR")}
     assert sources == {"registry", "settings", "cache"}
 

@@ -1,4 +1,9 @@
-"""What a `JobGroup` keeps across a change of leader, with a real node in virtual time."""
+"""What a `JobGroup` keeps across a change of leader, with a real node in virtual time.
+
+The processes of a group elect one leader. The leader publishes its jobs, stores a state for each job under
+`group.key(job)`, and records runs with `begin` and `end`. `Jobs` is the operator's view, in which the job "a" of the
+group "g" is called "g/a". `virtual.start()` starts the node, and `virtual.client()` returns a client of it.
+"""
 
 import asyncio
 from datetime import UTC, datetime
@@ -11,6 +16,8 @@ DAILY = JobPlan("daily")
 
 
 async def leading(group):
+    """Wait until this member of the group leads. Only a leader gets the states."""
+
     async def has_states():
         return await group.states() is not None
 
@@ -18,6 +25,8 @@ async def leading(group):
 
 
 async def job_where(client, name, condition):
+    """Wait until the operator's view of a job, which is None for an unknown job, meets `condition`. Return the job."""
+
     async def check():
         return condition(await Jobs(client).get(name))
 
@@ -51,6 +60,10 @@ async def test_each_change_of_a_state_is_reported_once_even_across_terms(virtual
 
 
 async def test_only_running_jobs_stay_reserved(virtual, caplog):
+    """A leader that resigns keeps its running jobs reserved, so that its successor does not start them again.
+
+    A reservation ends when the run ends, or when its process leaves the group.
+    """
     await virtual.start()
     async with virtual.client() as client, JobGroup(client, "g", owner="old") as old:
         await leading(old)
@@ -61,9 +74,13 @@ async def test_only_running_jobs_stay_reserved(virtual, caplog):
             await old.resign("it is exiting")
             await leading(new)
             await asyncio.sleep(25)  # longer than the lease
-            assert (new.reserved("long/job"), new.reserved("short")) == (1, 0)
+            assert new.reserved("long/job") == 1
+            assert new.reserved("short") == 0
             job = await Jobs(client).get("g/long%2Fjob")
-            assert (job.runner, job.standby, job.running.runner, job.attention) == ("new", (), "old", None)
+            assert job.runner == "new"
+            assert job.standby == ()
+            assert job.running.runner == "old"
+            assert job.attention is None
             assert "resigns, because it is exiting" in caplog.text
 
             old.end(long)
@@ -78,6 +95,11 @@ async def test_only_running_jobs_stay_reserved(virtual, caplog):
 
 
 async def test_an_old_version_keeps_what_only_the_new_one_knows(virtual):
+    """A deployment is rolled back to a version without any jobs, and then forward again.
+
+    The old version marks the jobs as retired. They disappear only if they are removed or their state expires, so the
+    job "charge" comes back with its pause and its history.
+    """
     await virtual.start()
     async with virtual.client() as client:
         async with JobGroup(client, "g") as new:
@@ -95,17 +117,21 @@ async def test_an_old_version_keeps_what_only_the_new_one_knows(virtual):
                 job = await job_where(client, name, lambda job: job.retired)
             assert job.attention == "the active scheduler does not have this job"
             await Jobs(client).remove("g/gone")
+            # This deletion stands for the expiry of the job's state.
             await client.delete(old.key("expired"))
             await job_where(client, "g/expired", lambda job: job is None)
         async with JobGroup(client, "g") as new:
             await leading(new)
             new.publish({"charge": DAILY})
             job = await job_where(client, "g/charge", lambda job: not job.retired)
-            assert (job.paused, len(job.history), job.attention) == (True, 1, None)
+            assert job.paused is True
+            assert len(job.history) == 1
+            assert job.attention is None
         assert [job.name for job in await Jobs(client).list()] == [b"g/charge"]
 
 
 async def test_the_writes_of_a_takeover_are_paced(virtual):
+    """A new leader records 100 jobs and 30 runs, with at most `WRITES_AT_ONCE` transactions in flight."""
     await virtual.start()
     async with virtual.client() as client, JobGroup(client, "g") as group:
         commit, under_way, counts = client.commit, set(), []
@@ -133,10 +159,12 @@ async def test_a_late_run_is_recorded_although_the_cleanup_of_its_leadership_was
     [node] = await virtual.start()
     async with virtual.client() as client, JobGroup(client, "g", ttl=5) as group:
         await leading(group)
+        # This is the task in which the group does the leader's work.
         [leader] = [each for each in asyncio.all_tasks() if "call_in_own_task" in each.get_coro().__qualname__]
         group.publish({"report": DAILY})
         run = group.begin("report", datetime.now(UTC))
         await job_where(client, "g/report", lambda job: job and job.running)
+        # The node freezes for longer than the TTL, so the leadership is lost.
         node.loop.stall(10)
         # This record cannot be written, so the cleanup has a writer to wait for.
         group.publish({"report": DAILY, "other": DAILY})

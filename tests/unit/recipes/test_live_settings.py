@@ -1,4 +1,10 @@
-"""`LiveSettings`: changes arrive, invalid values do not, and the start during an outage is defined."""
+"""`LiveSettings`: changes arrive, invalid values do not, and the start during an outage is defined.
+
+`LiveSettings(client, "s", Settings)` decodes the JSON in the key "s", and watches that key. `make()` returns a new
+client of one real node, which starts empty and runs in virtual time. A client's `reads` counts its requests for keys,
+and `store.member` is the node. `store.change_and_compact_unseen` changes keys and compacts the history while all
+clients are disconnected.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +26,8 @@ class Settings:
 
 
 class Limits(pydantic.BaseModel):
+    """A model without a default, whose validator raises ZeroDivisionError for a rate of 0."""
+
     rate: int
 
     @pydantic.field_validator("rate")
@@ -29,6 +37,8 @@ class Limits(pydantic.BaseModel):
 
 
 async def becomes(settings, value):
+    """Wait until the settings have this value and report no error."""
+
     async def has_arrived():
         return settings.error is None and await settings.get() == value
 
@@ -48,7 +58,9 @@ async def test_changes_arrive_and_reading_costs_no_request(virtual, make):
     reads = client.reads
     await writer.delete("s")
     await becomes(settings, Settings())
-    assert client.reads == reads <= 2
+    assert client.reads == reads
+    # Only the first call and the compaction may have caused a read.
+    assert reads <= 2
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
@@ -63,6 +75,7 @@ async def test_a_value_as_an_editor_saves_it(virtual, make, encoding):
     [(b'{"rate": "x"}', "rate"), (b'{"rate": 0}', "zero"), (b"", "truncated"), (b'"\xfc"', "UTF-8"), (None, "exist")],
 )
 async def test_an_invalid_value_is_reported_and_keeps_the_previous_one(virtual, make, caplog, value, cause):
+    """`value` replaces a valid value, or None deletes it. `cause` is a word of the resulting error."""
     client = make()
     await client.put("s", '{"rate": 1}')
     settings = LiveSettings(client, "s", Limits)
@@ -73,6 +86,7 @@ async def test_an_invalid_value_is_reported_and_keeps_the_previous_one(virtual, 
     [record] = [record for record in caplog.records if record.levelname == "ERROR"]
     assert str(settings.error) in record.getMessage()
 
+    # A reader that starts now has no previous value, so it raises or uses its fallback.
     late = LiveSettings(client, "s", Limits)
     with pytest.raises(ValueError, match=f"(?s)'s' .*{cause}"):
         await late.get()
@@ -83,17 +97,20 @@ async def test_an_invalid_value_is_reported_and_keeps_the_previous_one(virtual, 
 
 
 async def test_an_outage(virtual, make, store):
+    """During an outage, a reader keeps the value that it has. Without one, it uses its fallback or raises."""
     client = make()
     await client.put_json("s", Settings("hi"))
     early, strict = LiveSettings(client, "s", Settings), LiveSettings(client, "s", Settings)
     lenient = LiveSettings(client, "s", Settings, fallback=Settings("sorry"))
     await early.get()
     await store.member.crash()
-    for limit_s in (11, 0.01):  # only the first calls wait
+    # The first calls of `strict` and `lenient` each wait for the client's timeout of 5 s. Later calls do not wait.
+    for limit_s in (11, 0.01):
         async with asyncio.timeout(limit_s):
             with pytest.raises(Unavailable):
                 await strict.get()
-            assert (await early.get(), await lenient.get()) == (Settings("hi"), Settings("sorry"))
+            assert await early.get() == Settings("hi")
+            assert await lenient.get() == Settings("sorry")
     assert isinstance(lenient.error, Unavailable)
     await asyncio.sleep(300)
     store.member.start()
@@ -148,6 +165,8 @@ class Open(pydantic.BaseModel, extra="allow"):
 
 
 class Migrated(Limits):
+    """Reads a field that it does not declare, in a validator."""
+
     @pydantic.model_validator(mode="before")
     @classmethod
     def _rename(cls, stored):
@@ -176,6 +195,7 @@ class Migrated(Limits):
     ],
 )
 async def test_a_misspelt_field_is_named(virtual, make, caplog, kind, value, ignored):
+    """One warning lists the paths in `value` that the type `kind` ignores. It never shows a value."""
     client = make()
     await client.put_json("s", value)
     settings = LiveSettings(client, "s", kind)
@@ -204,7 +224,7 @@ async def test_validators_see_only_the_stored_value_once(virtual, make):
 
 @pytest.fixture
 def slow_watch(monkeypatch):
-    """Each state takes a second to arrive."""
+    """Delay each change that the watch of a `LiveSettings` reports by one second."""
     advance = LiveSettings._advance_unless_overtaken
 
     async def slowly(*arguments):
@@ -216,8 +236,10 @@ def slow_watch(monkeypatch):
 
 @pytest.mark.usefixtures("slow_watch")
 async def test_waiting_for_a_revision(virtual, make):
+    """After `wait_for_revision`, the settings reflect that revision, whichever key it has changed."""
     client, writer = make(), make()
     settings = LiveSettings(client, "s", Settings)
+    # Each row is a write, where None deletes the key, and the greeting and the validity that follow from it.
     for key, value, greeting, is_valid in [
         ("other", 1, "hello", True),
         ("s", Settings("a"), "a", True),
@@ -228,7 +250,9 @@ async def test_waiting_for_a_revision(virtual, make):
     ]:
         written = await (writer.delete(key) if value is None else writer.put_json(key, value))
         await asyncio.gather(*(settings.wait_for_revision(written.revision) for _ in range(2)))
-        assert (await settings.get(), settings.error is None) == (Settings(greeting), is_valid)
+        assert await settings.get() == Settings(greeting)
+        assert (settings.error is None) == is_valid
+    # A wait for a revision that is already reflected costs no request.
     reads = client.reads
     await settings.wait_for_revision(written.revision)
     assert client.reads == reads
@@ -241,6 +265,7 @@ async def test_a_late_event_does_not_undo_an_awaited_delete(virtual, make):
     await settings.get()
     await client.put_json("s", Settings("brief"))
     await settings.wait_for_revision((await client.delete("s")).revision)
+    # The delayed events of the put and the deletion arrive during these 3.2 s.
     for _ in range(8):
         assert await settings.get() == Settings()
         await asyncio.sleep(0.4)
@@ -248,6 +273,7 @@ async def test_a_late_event_does_not_undo_an_awaited_delete(virtual, make):
 
 @pytest.mark.usefixtures("slow_watch")
 async def test_a_wait_that_cannot_succeed(virtual, make, store):
+    """The wait raises for an argument that is no number, for a future revision, at a close, and in an outage."""
     client = make()
     settings = LiveSettings(client, "s", Settings)
     written = await client.put("s", "{}")
@@ -266,6 +292,7 @@ async def test_a_wait_that_cannot_succeed(virtual, make, store):
 
 
 async def test_a_key_cache_reflects_a_revision_before_its_watch_does(virtual, make, monkeypatch):
+    # The cache ignores its watch, so only `min_revision` can make it load the key again.
     monkeypatch.setattr(KeyCache, "_on_event", lambda *_: None)
     client = make()
     async with KeyCache(make(), "s") as cache:
@@ -273,5 +300,6 @@ async def test_a_key_cache_reflects_a_revision_before_its_watch_does(virtual, ma
         written = await client.put("s", "new")
         assert await cache.get("s") is None
         assert [await cache.get("s", min_revision=written.revision) for _ in range(2)] == [b"new"] * 2
+        # The first `get` and the first `get` with `min_revision` have loaded the key.
         assert cache.stats().loads == 2
         assert await cache.get("s", min_revision=(await client.delete("s")).revision) is None

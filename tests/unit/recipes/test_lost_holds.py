@@ -1,4 +1,13 @@
-"""What happens to a block or a function whose lock is lost, on a real node in virtual time."""
+"""What happens to an `async with` block, or to the function of a task recipe, whose lock is lost.
+
+The SDK cancels the code at the moment of the loss. If the code still runs one TTL later, the SDK logs an error once.
+Python 3.11 can drop a cancellation in `asyncio.wait_for`, so on that version the SDK repeats the cancellation every 10
+s until the block ends. Most tests lose the lock after 1 s, and so expect cancellations after 1, 11 and 21 s.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.items` and
+`store.leases` show the keys and leases on the node, the latter as the `Lease` objects of their clients.
+`lease.let_run_out()` makes the holder regard the lease as lost at once.
+"""
 
 import asyncio
 import contextlib
@@ -21,7 +30,9 @@ from raftkv.recipes import (
 )
 from raftkv.recipes.coordination import scheduled_task
 
+# Whether the SDK repeats the cancellation of a block that has lost its lock.
 REPEATS = sys.version_info < (3, 12)
+REPEAT_AFTER_S = 10
 TTL = 3
 BLOCKS = {
     "lock": lambda client: client.lock("held", TTL),
@@ -37,8 +48,9 @@ TASKS = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _virtual_time_of_day(virtual, monkeypatch):
+@pytest.fixture
+def virtual_time_of_day(virtual, monkeypatch):
+    """Make `ScheduledTask` read the virtual clock, so that its scheduled times come due."""
     monkeypatch.setattr(scheduled_task, "now", lambda: datetime.fromtimestamp(virtual.wall_clock(), UTC))
 
 
@@ -66,28 +78,34 @@ async def ignore_cancellations(seconds):
 
 
 async def handle_a_cancellation():
+    """Cancel the current task and swallow the cancellation, which leaves `Task.cancelling()` at 1."""
     asyncio.current_task().cancel()
     assert await ignore_cancellations(1) == [0]
 
 
 @pytest.mark.parametrize("kind", BLOCKS)
 async def test_a_lost_block_that_runs_on_is_reported_once_and_cancelled_again(make, store, caplog, kind):
+    # The kind "claim" needs an item to claim.
     await Queue(make(), "held").put("item")
     with pytest.raises(LockLost):  # noqa: PT012
         async with BLOCKS[kind](make()):
             lose_soon(store)
             times = await ignore_cancellations(25)
     assert times == ([1, 11, 21] if REPEATS else [1])
+    # After the block, no cancellation arrives, and the SDK has withdrawn all its requests for one.
     assert await ignore_cancellations(15) == []
     assert asyncio.current_task().cancelling() == 0
     [error] = errors(caplog)
     assert "'held' goes on without its lock" in error
+    # On Python 3.11, the error also names `wait_for` as a possible cause.
     assert ("wait_for" in error) is REPEATS
 
 
+@pytest.mark.usefixtures("virtual_time_of_day")
 @pytest.mark.parametrize("kind", TASKS)
 @pytest.mark.parametrize("is_lost", [True, False])
 async def test_a_lost_function_is_cancelled_again_but_a_stopped_one_is_not(make, store, caplog, kind, is_lost):
+    """After 1 s, the lock is lost or the task's block ends. The function ignores all cancellations for 25 s."""
     started = asyncio.Event()
     times = []
 
@@ -102,10 +120,15 @@ async def test_a_lost_function_is_cancelled_again_but_a_stopped_one_is_not(make,
             lose_soon(store)
         await asyncio.sleep(26 if is_lost else 1)
     assert times == ([1, 11, 21] if REPEATS and is_lost else [1])
-    assert sum("without its lock" in each for each in errors(caplog)) == is_lost
+    reports = [each for each in errors(caplog) if "without its lock" in each]
+    assert len(reports) == (1 if is_lost else 0)
 
 
 async def test_a_lost_block_stops_if_the_loss_meets_the_result_of_wait_for(make, store):
+    """The awaited future completes at the moment of the loss, so Python 3.11 drops the first cancellation.
+
+    The repeated cancellation, 10 s later, still interrupts the sleep of 11 s.
+    """
     step = asyncio.Future()
     has_finished = False
     with pytest.raises(LockLost):  # noqa: PT012
@@ -119,16 +142,25 @@ async def test_a_lost_block_stops_if_the_loss_meets_the_result_of_wait_for(make,
 
 
 async def test_a_lost_block_with_a_short_cleanup_is_left_alone(make, store, caplog):
+    """The block ends 9.9 s after the loss, just before both the repeated cancellation and the error are due."""
     with pytest.raises(LockLost):  # noqa: PT012
         async with make().lock("held", 10):
             lose_soon(store)
             times = await ignore_cancellations(10.9)
-    assert (times, await ignore_cancellations(15), errors(caplog)) == ([1], [], [])
+    assert times == [1]
+    later_cancellations = await ignore_cancellations(15)
+    assert later_cancellations == []
+    assert errors(caplog) == []
 
 
 @pytest.mark.parametrize("has_own_task", [False, True])
 @pytest.mark.parametrize("order", [("outer", "inner"), ("inner", "outer")])
 async def test_nested_lost_blocks_are_cancelled_again_only_once_in_ten_seconds(make, store, order, has_own_task):
+    """Two nested locks are lost after 1 s and 2 s, in `order`. Only one of the blocks repeats its cancellation.
+
+    A block skips a repetition if anybody else has cancelled its task in the last 10 s. With `has_own_task`, the inner
+    block runs in a task that the outer block awaits.
+    """
     client = make()
     times = []
 
@@ -142,12 +174,18 @@ async def test_nested_lost_blocks_are_cancelled_again_only_once_in_ten_seconds(m
     with pytest.raises(LockLost):
         async with client.lock("outer", TTL) as outer:
             await (asyncio.create_task(inner()) if has_own_task else inner())
-    # The loss of an inner task's lock does not reach the outer task, whose block therefore keeps its own times.
-    first = 11 if has_own_task and order[0] == "outer" else 12
-    assert times == [1, 2, *(range(first, 35, 10) if REPEATS else ())]
+    if has_own_task and order[0] == "outer":
+        # The inner loss cancels only the inner task, so the outer block sees no reason to skip its repetitions.
+        repeated_loss_s = 1
+    else:
+        # The second loss has cancelled the task of the block that was lost first, so that block skips its repetitions.
+        repeated_loss_s = 2
+    repetitions = range(repeated_loss_s + REPEAT_AFTER_S, 35, REPEAT_AFTER_S) if REPEATS else ()
+    assert times == [1, 2, *repetitions]
 
 
 async def test_a_single_lost_block_is_cancelled_again_despite_other_cancellations(make, store):
+    """An unrelated cancellation after 5 s does not make the only lost block skip its repetition after 11 s."""
     with pytest.raises(LockLost):  # noqa: PT012
         async with make().lock("held", TTL):
             lose_soon(store)
@@ -158,6 +196,7 @@ async def test_a_single_lost_block_is_cancelled_again_despite_other_cancellation
 
 
 async def test_a_lost_block_from_a_helper_task_is_reported(make, store, caplog):
+    """`gather` enters the block in a task that ends at once, so the SDK can cancel nothing, and can only log."""
     stack = contextlib.AsyncExitStack()
     await asyncio.gather(stack.enter_async_context(make().lock("held", TTL)))
     lose_soon(store)
@@ -169,6 +208,7 @@ async def test_a_lost_block_from_a_helper_task_is_reported(make, store, caplog):
 
 
 async def test_a_lost_block_of_an_adopted_lock_is_reported_after_the_real_ttl(make, store, caplog):
+    """The lock has a TTL of 6 s and is lost after 1 s, so the error is logged between second 6 and second 8."""
     handover = (await make().lock("held", 6).acquire()).hand_over()
     counts = []
     with contextlib.suppress(LockLost):
@@ -182,17 +222,20 @@ async def test_a_lost_block_of_an_adopted_lock_is_reported_after_the_real_ttl(ma
 
 @pytest.mark.parametrize("reaction", ["acquire", "resign"])
 async def test_a_lost_block_that_has_dealt_with_the_loss_is_left_alone(make, store, caplog, reaction):
+    """A block that acquires its lock again, or resigns, gets no further cancellation, no error and no LockLost."""
     async with BLOCKS["leadership"](make()) as leadership:
         lose_soon(store)
         assert await ignore_cancellations(2) == [1]
         await getattr(leadership, reaction)()
         assert await ignore_cancellations(15) == []
-    assert (asyncio.current_task().cancelling(), errors(caplog)) == (0, [])
+    assert asyncio.current_task().cancelling() == 0
+    assert errors(caplog) == []
 
 
 @pytest.mark.parametrize("kind", BLOCKS)
 @pytest.mark.parametrize("is_also_cancelled", [False, True])
 async def test_a_loss_raises_lock_lost_after_an_earlier_cancellation(make, store, kind, is_also_cancelled):
+    """A cancellation that the task swallowed before the block does not hide the loss, but one during the block wins."""
     await Queue(make(), "held").put("item")
     await handle_a_cancellation()
     with pytest.raises(asyncio.CancelledError if is_also_cancelled else LockLost):  # noqa: PT012
@@ -201,10 +244,13 @@ async def test_a_loss_raises_lock_lost_after_an_earlier_cancellation(make, store
                 lock.when_lost(asyncio.current_task().cancel)
             lose_soon(store)
             await asyncio.sleep(5)
+    # The SDK has withdrawn its own cancellation, so only those of the test remain.
     assert asyncio.current_task().cancelling() == 1 + is_also_cancelled
 
 
 async def test_a_leader_task_campaigns_again_after_an_earlier_cancellation(make, store):
+    """The task does not mistake the loss for a stop, so its work returns from the second leadership."""
+
     async def work(_):
         if task.times_led == 1:
             lose_soon(store)
@@ -217,6 +263,7 @@ async def test_a_leader_task_campaigns_again_after_an_earlier_cancellation(make,
 
 
 async def test_a_leader_task_stops_although_its_cleanup_raises_lock_lost(make):
+    """The cancelled work makes a write that is rejected. The task must end instead of campaigning again."""
     client = make()
 
     async def work(leadership):
@@ -233,8 +280,14 @@ async def test_a_leader_task_stops_although_its_cleanup_raises_lock_lost(make):
     assert running.cancelled()
 
 
+@pytest.mark.usefixtures("virtual_time_of_day")
 @pytest.mark.parametrize("kind", [*TASKS, "saga", "cache", "client"])
 async def test_a_lost_block_lets_the_cleanups_of_recipes_finish(make, store, kind):
+    """A recipe runs inside a block whose lock is lost after 3 s, and the recipe's cleanup takes 25 s.
+
+    The repeated cancellations must not interrupt that cleanup. For "cache" and "client", the cleanup stores a buffered
+    write when the cache or its client is closed.
+    """
     client = make()
     finished = []
 
@@ -270,14 +323,16 @@ async def test_a_lost_block_lets_the_cleanups_of_recipes_finish(make, store, kin
 
 
 async def test_a_lost_block_is_reported_when_it_is_cancelled_again_before_its_ttl(make, store, caplog):
+    """The repeated cancellation after 11 s logs the error, although the TTL of 60 s has not passed."""
     with contextlib.suppress(LockLost):
         async with make().lock("held", 60):
             lose_soon(store)
             await ignore_cancellations(12)
-    assert len(errors(caplog)) == REPEATS
+    assert len(errors(caplog)) == (1 if REPEATS else 0)
 
 
 async def test_a_cache_reports_the_writes_of_a_cancelled_close(make, caplog):
+    """Storing the buffered write takes 5 s, but `close` is cancelled after 1 s."""
     cache = Cache(make(), "cache", print, store=lambda *_: asyncio.sleep(5), write_behind=60)
     await cache.put("key", "value")
     with pytest.raises(TimeoutError):

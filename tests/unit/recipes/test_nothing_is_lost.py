@@ -1,4 +1,10 @@
-"""Typed values, answers and events read back, or say what is lost; decorators protect; `timeout=0` tries once."""
+"""The SDK and the recipes lose nothing silently: a value reads back as it was written, or a warning says why not.
+
+The first tests cover the codec `Json`. `Json()` encodes any value, and `Json(T)` also decodes it as a `T`. Later tests
+cover stored answers and events, decorators that would not protect their function, and `timeout=0`. `make()` returns a
+new client of one real node, which starts empty and runs in virtual time. pytest turns every unexpected warning into a
+failure.
+"""
 
 import asyncio
 import contextlib
@@ -33,11 +39,15 @@ class Tree(pydantic.BaseModel):
 
 
 class Birthday(pydantic.Secret[date]):
+    """A secret whose mask is not the usual asterisks."""
+
     def _display(self):
         return "<hidden>"
 
 
 class Versioned(pydantic.BaseModel):
+    """A model with its own serializer, whose output differs from its fields."""
+
     value: Any
     version: int = 1
 
@@ -67,6 +77,7 @@ class Versioned(pydantic.BaseModel):
     ],
 )
 def test_a_masked_secret_and_infinity_in_a_typed_field_are_refused(value, typed):
+    """A secret would be stored as its mask, and infinity as null. The error must not reveal the secret."""
     with pytest.raises(ValueError, match=r"^value") as caught:
         (Json(type(value)) if typed else Json()).dumps(value)
     assert "sesame" not in str(caught.value)
@@ -86,6 +97,7 @@ def test_a_masked_secret_and_infinity_in_a_typed_field_are_refused(value, typed)
     ],
 )
 def test_other_losses_are_stored_with_a_warning(kind, value, stored, warning):
+    """`Json(kind)` encodes `value` as `stored`, which reads back differently, and says so in `warning`."""
     with pytest.warns(RuntimeWarning, match=warning):
         assert Json(kind).dumps(value) == stored
 
@@ -93,10 +105,13 @@ def test_other_losses_are_stored_with_a_warning(kind, value, stored, warning):
 def test_conversions_that_lose_nothing_are_accepted():
     assert Json().dumps({1: (date.min, Receipt(1, (2,)))}) == b'{"1":["0001-01-01",{"cents":1,"note":[2]}]}'
     assert Json(Receipt).dumps({"cents": 1}) == b'{"cents":1}'
-    assert Json().dumps(Receipt("free")) == b'{"cents":"free","note":null}'  # annotations bind only typed readers
+    # A field that contradicts its annotation is no loss unless the codec decodes that type.
+    assert Json().dumps(Receipt("free")) == b'{"cents":"free","note":null}'
 
 
 def test_what_a_type_does_on_purpose_is_stored_in_silence():
+    """Aliases, excluded fields, a revealed secret and a text that only looks like a mask cause no warning."""
+
     class Page(pydantic.BaseModel):
         page_size: int = pydantic.Field(10, serialization_alias="pageSize")
 
@@ -135,6 +150,7 @@ class Readings(pydantic.RootModel[list[int | None]]):
 
 
 def folders_with_cycles():
+    """Return a tree whose references to its root are in fields that are not stored as they are."""
     root = Folder(children=[Folder(), Folder()])
     root.children[0].parent = root.children[1].link = root
     return root
@@ -153,6 +169,7 @@ def folders_with_cycles():
     ],
 )
 def test_the_search_for_losses_refuses_nothing_by_accident(create):
+    """These values could confuse a walk through their fields, yet each is encoded exactly as msgspec encodes it."""
     value = create()
     assert Json().dumps(value) == msgspec.json.encode(value, enc_hook=lambda model: model.model_dump(mode="json"))
 
@@ -165,6 +182,7 @@ def test_a_loss_is_found_at_any_depth_and_under_any_serializer():
 
 
 async def test_recipes_store_what_their_codec_can_read(make):
+    """`once` and snapshots store a value that changes, at most with a warning. An unreadable event is refused."""
     client = make()
 
     @recipes.once(client, key="id", name="pay", codec=Json())
@@ -187,6 +205,8 @@ async def test_recipes_store_what_their_codec_can_read(make):
 
 
 async def test_once_stores_a_dataclass_or_refuses_before_the_work(make):
+    """Without a codec, `once` derives one from the function's return annotation."""
+
     async def typed(id) -> Receipt:
         return Receipt(5)
 
@@ -204,6 +224,7 @@ async def test_once_stores_a_dataclass_or_refuses_before_the_work(make):
     assert await once(typed)(1) == await once(typed)(1) == Receipt(5)
     with pytest.warns(RuntimeWarning, match="annotate"):
         assert await once(untyped)(2) == {"cents": 6, "note": None}
+    # The ID 2 already has the answer of `untyped`, which this function's annotation decodes.
     assert await once(typed)(2) == Receipt(6)
     with pytest.raises(ConfigError, match="secret"):
         once(secret)
@@ -216,6 +237,10 @@ async def drain(events):
 
 
 async def test_readers_notice_a_log_that_was_begun_again(make):
+    """The log is deleted and filled again. A reader at a position of the old log raises instead of reading on.
+
+    `after_time` is the time of the event at that position, by which a new reader recognizes the old log.
+    """
     client = make()
     log = recipes.EventLog(client, "cart", codec=Json(Receipt))
     for cents in range(20):  # more than one page
@@ -241,6 +266,7 @@ async def test_a_lock_decorator_is_named_by_the_call_and_warns_of_what_runs_late
     async def holders(video):
         return [bool(await client.lock(f"video/{each}").holder()) for each in (1, 2)]
 
+    # Each call holds the lock of its own video, and only that lock.
     assert [await holders(1), await holders(video=2)] == [[True, False], [False, True]]
 
     def steps():
@@ -249,11 +275,13 @@ async def test_a_lock_decorator_is_named_by_the_call_and_warns_of_what_runs_late
     async def hides_a_generator():
         return steps()
 
+    # The body of a generator or a context manager runs after the call has returned, and so without protection.
     with pytest.warns(RuntimeWarning, match="returned a generator"):
         assert list(await client.lock("x")(hides_a_generator)()) == [None]
     for decorator in recipes.retry(), recipes.CircuitBreaker("b"):
         with pytest.warns(RuntimeWarning, match="context manager"), decorator(contextlib.contextmanager(steps))():
             pass
+    # A function as the name needs a call's arguments, and a name is not a format string.
     with pytest.raises(ConfigError, match="only be used as a decorator"):
         await client.lock(lambda: "x").acquire()
     with pytest.warns(RuntimeWarning, match="not filled in"):
@@ -274,14 +302,17 @@ async def test_a_timeout_of_0_tries_once(make, store):
     queue, barrier = recipes.Queue(client, "q"), recipes.Barrier(client, "b")
     limit = recipes.RateLimit(client, "r", 1, per=3600)
     await queue.put("item")
+    # A call that need not wait succeeds, although its request takes time.
     assert (await queue.get(timeout=0)).text == "item"
     assert await recipes.Counter(client, "c").add(timeout=0) == 1
     await barrier.wait(timeout=0)
     await barrier.close()
     await limit.acquire(timeout=0)
+    # Now the queue is empty, the barrier is closed, the only token is spent, and the saga does not exist.
     for call in (queue.get, barrier.wait, limit.acquire, functools.partial(recipes.Saga(client, "s").wait, "id")):
         with pytest.raises(DeadlineExceeded):
             await call(timeout=0)
+    # A second call of a `once` function does not wait for the first.
     entered, go = asyncio.Event(), asyncio.Event()
 
     @recipes.once(client, key="id", timeout=0)
@@ -294,4 +325,5 @@ async def test_a_timeout_of_0_tries_once(make, store):
     with pytest.raises(LockTimeout):
         await work(1)
     go.set()
-    assert await first is await work(1) is True
+    assert await first is True
+    assert await work(1) is True

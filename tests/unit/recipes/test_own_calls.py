@@ -1,4 +1,10 @@
-"""Deadlines, retries, breakers and the safe mode around a user's own calls."""
+"""Deadlines, retries, breakers and the safe mode around a user's own calls. No cluster is involved.
+
+The tests rely on these defaults. `retry()` makes 5 attempts, with random waits whose bound starts at 0.1 s and doubles,
+whereas `Retry()` sets no limit on the attempts. A breaker opens after 5 failures, stays open for 30 s, and closes after
+3 successful trials. The safe mode begins after 3 consecutive calls that fail or take more than 2 s, lets one call a
+second through, and ends after 10 s of good calls.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +25,7 @@ QUICK = Retry(backoff_initial_s=0.001, attempts_max=3)
 
 
 class Clock:
-    """Stands for the module `time`."""
+    """Stands for the module `time`. It records each sleep, and advances only by sleeps or when a test sets `now`."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -42,6 +48,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 class Failing:
+    """A function that always raises `error`, and counts its calls."""
+
     def __init__(self, error: Exception) -> None:
         self.error = error
         self.calls = 0
@@ -52,6 +60,7 @@ class Failing:
 
 
 def fail(guard: CircuitBreaker | SafeMode, times: int = 1) -> None:
+    """Make calls that raise ValueError through the breaker or the safe mode."""
     for _ in range(times):
         with contextlib.suppress(ValueError), guard.call():
             raise ValueError
@@ -78,6 +87,7 @@ async def hang() -> None:
     ],
 )
 def test_only_what_may_be_repeated_is(clock: Clock, error: Exception, rules: retrying.Retrying, calls: int) -> None:
+    """A function that always raises `error` is called 5 times if `rules` retry that error, and otherwise once."""
     function = Failing(error)
     with pytest.raises(type(error)):
         rules(function)()
@@ -88,12 +98,14 @@ def test_waits_grow_and_have_jitter(clock: Clock) -> None:
     for _ in range(100):
         with pytest.raises(Unavailable):
             retry()(Failing(Unavailable("")))()
+    # Each of the 100 calls has waited four times, between its five attempts.
     for number, bound in enumerate((0.1, 0.2, 0.4, 0.8)):
         waits = clock.waits[number::4]
         assert min(waits) < bound / 2 < max(waits) <= bound
 
 
 def test_a_block_is_repeated_after_the_wait_that_its_error_asks_for(clock: Clock) -> None:
+    """The first two attempts fail, and each is followed by the error's `retry_after_s` instead of a short backoff."""
     busy = Overloaded("")
     busy.retry_after_s = 7
     for attempt in retry():
@@ -104,6 +116,7 @@ def test_a_block_is_repeated_after_the_wait_that_its_error_asks_for(clock: Clock
 
 
 def test_layers_of_retries_end_by_one_deadline(clock: Clock) -> None:
+    """Three nested retries of 100 s each use most of an outer deadline of 3 s, and never sleep beyond it."""
     layer, function = retry(Retry(), timeout=100), Failing(Unavailable(""))
     with pytest.raises(Unavailable), deadline(3):
         layer(layer(layer(function)))()
@@ -156,13 +169,16 @@ async def test_cancelling_is_neither_repeated_nor_a_failure_and_frees_the_trial(
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+    # The cancelled call has given the only trial back, so this call is admitted, and its success closes the breaker.
     assert breaker(int)() == 0
     assert breaker.state is BreakerState.CLOSED
 
 
 def test_a_breaker_ends_the_retries_and_recovers(clock: Clock) -> None:
-    breaker, function = CircuitBreaker("it"), Failing(ConnectionRefusedError())
+    breaker = CircuitBreaker("it")
+    function = Failing(ConnectionRefusedError())
     states: list[BreakerState] = []
+    # A listener that raises must not keep the next listener from being called.
     breaker.on_change(lambda _: 1 / 0)
     breaker.on_change(states.append)
     call = retry(Retry(), breaker=breaker)(function)
@@ -170,7 +186,8 @@ def test_a_breaker_ends_the_retries_and_recovers(clock: Clock) -> None:
         call()
     with pytest.raises(BreakerOpen) as refused:
         call()
-    assert (function.calls, refused.value.retry_after_s) == (5, pytest.approx(30))
+    assert function.calls == 5
+    assert refused.value.retry_after_s == pytest.approx(30)
     clock.now += 31
     for _ in range(3):
         breaker(int)()
@@ -178,6 +195,7 @@ def test_a_breaker_ends_the_retries_and_recovers(clock: Clock) -> None:
 
 
 def test_a_slow_call_from_before_the_outage_is_no_trial() -> None:
+    """A call that began while the breaker was closed succeeds when it is half-open. That does not close it."""
     breaker = CircuitBreaker("it", BreakerConfig(trials_max=1))
     with breaker.call():
         fail(breaker, 5)
@@ -186,10 +204,12 @@ def test_a_slow_call_from_before_the_outage_is_no_trial() -> None:
 
 
 def test_errors_that_are_answers_are_no_failures() -> None:
+    """Only OSError counts as a failure here, so a ValueError trips nothing and triggers no fallback."""
     breaker, mode = CircuitBreaker("it", on=OSError), SafeMode("it", on=OSError)
     fail(breaker, 9)
     fail(mode, 9)
-    assert (breaker.state, mode.active) == (BreakerState.CLOSED, False)
+    assert breaker.state == BreakerState.CLOSED
+    assert mode.active is False
     with pytest.raises(ValueError):
         mode.fallback(int)(Failing(ValueError()))()
 
@@ -198,14 +218,19 @@ def test_three_slow_calls_begin_the_safe_mode_and_ten_healthy_seconds_end_it(clo
     mode = SafeMode("it")
     changes: list[tuple[float, bool]] = []
     mode.on_change(lambda active: changes.append((clock.now, active)))
+    # `call(seconds)` takes that long and returns None, unless the fallback answers with "safe".
     call = mode.fallback(lambda seconds: "safe")(clock.sleep)
+    # The fast call resets the count, so the safe mode begins only with the last call, at second 15.
     for seconds in (3, 3, 0, 3, 3, 3):
         assert call(seconds) is None
-    for second in range(100, 130):  # the time without calls before does not count
+    # The time without calls before second 100 does not count as healthy, and the failure restarts the 10 s.
+    for second in range(100, 130):
         clock.now = second
         if second == 105:
             fail(mode)
-        assert (call(0), call(0)) == (None, "safe" if second < 115 else None)
+        # In the safe mode, only the first call of each second is let through.
+        assert call(0) is None
+        assert call(0) == ("safe" if second < 115 else None)
     assert changes == [(15, True), (115, False)]
 
 
@@ -219,6 +244,7 @@ def test_calls_that_never_return_begin_the_safe_mode(clock: Clock) -> None:
 
 @pytest.mark.parametrize(("apart_s", "active"), [(4, True), (6, False)])
 def test_bad_calls_within_a_time(clock: Clock, apart_s: int, active: bool) -> None:
+    """With `within=10`, three failures count despite good calls in between, if they span 8 s but not 12 s."""
     mode = SafeMode("it", within=10)
     for _ in range(3):
         fail(mode)

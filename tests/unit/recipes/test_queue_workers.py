@@ -1,6 +1,13 @@
 """A consumer that waits for an item carries on through pauses and outages, and past dead consumers.
 
-The node is real, and the time is virtual.
+Waiting consumers form a *line*, in which each has a key under a lease. `get` removes an item, and `take` claims one
+under a lease. When its timeout ends, a consumer makes one *last look* for a free item, wherever it is in the line.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.items` and
+`store.leases` show the keys and leases on the node, the latter as the `Lease` objects of their clients.
+`store.expire(lease)` tells the holder that the lease is lost, and ends the lease on the node. `store.member` is the
+node, and `network.cut` holds back its answers for some seconds. `virtual.loop.stall` pauses all clients. Every request
+for keys passes through a client's method `request`, which some tests replace.
 """
 
 import asyncio
@@ -87,6 +94,7 @@ async def test_a_take_whose_lease_and_timeout_end_in_an_outage_raises_lock_timeo
 
     with pytest.raises(LockTimeout, match=f"within {timeout} s, and the cluster is not responding"):
         await taking
+    # The last look may take one more second.
     assert now() - began_at < timeout + 1.1
 
 
@@ -104,7 +112,10 @@ async def test_a_get_that_times_out_in_an_outage_gives_up_its_lost_place(make, s
 
 
 async def test_the_last_look_makes_only_one_attempt_if_the_line_moves(make, monkeypatch):
-    """Consumers that kept competing for the first item after their timeouts would slow down a busy queue."""
+    """A consumer loses the race for an item in its last look, and then gives up, although items are left.
+
+    Consumers that kept competing for the first item after their timeouts would slow down a busy queue.
+    """
     client = make()
     other_queue = Queue(make(), "mails")
     first_in_line = await client.lock(LINE.rstrip(b"/")).acquire()
@@ -122,11 +133,13 @@ async def test_the_last_look_makes_only_one_attempt_if_the_line_moves(make, monk
 
     with pytest.raises(DeadlineExceeded):
         await getting
+    # The rival takes one of the five items at each attempt, so there was only one attempt.
     assert await other_queue.size() == 4
 
 
 async def test_consumers_that_time_out_together_behind_a_dead_one_all_get_items(make):
     client = make()
+    # A dead consumer leaves a key in the line, under a lease that nobody renews.
     dead_consumer = await client.grant_lease(10)
     await client.put(LINE + b"%x" % dead_consumer.id, "", lease=dead_consumer.id)
     consumers = asyncio.gather(*(Queue(make(), "mails").get(timeout=2) for _ in range(5)))
@@ -183,6 +196,7 @@ async def test_a_close_ends_the_wait_for_a_new_lease(make, store):
     client = make()
     taking = await waiting(Queue(client, "mails").take(ttl=3).acquire())
     await store.member.crash()
+    # By now the lease of 3 s is lost, and the consumer is asking for a new one.
     await asyncio.sleep(7)
 
     await client.close()

@@ -1,4 +1,14 @@
-"""What recipes hold: in order, without a thundering herd, and with cancellations, lost answers and lost leases."""
+"""Permits, read and write locks, claims of queue items, and places in a double barrier.
+
+They are granted in order and without a thundering herd, and survive cancellations, lost answers and lost leases.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. The client is a
+`CountingClient`, whose `reads` counts all its requests for keys. `store.items` and `store.leases` show the keys and
+leases on the node, the latter as the `Lease` objects of their clients. `store.expire(lease)` tells the holder that the
+lease is lost, and ends the lease on the node. `store.end_lease` ends a lease without telling the holder, and
+`lease.let_run_out()` only tells the holder. After `store.lose = n`, the next n writes are executed but raise
+OutcomeUnknown. `quiet(ms)` sleeps, by default for 60 ms, so that all pending work settles.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +51,7 @@ EXCLUSIVE = [name for name in KINDS if name != "read"]
 
 
 async def prepare(client: CountingClient, kind: str) -> None:
+    """Put an item into the queue if this kind of lock needs one to claim."""
     if kind == "claim":
         await Queue(client, "x").put("job")
 
@@ -50,7 +61,7 @@ def lease_of(lock: RecipeLock, store: Store) -> Lease:
 
 
 def leftovers(store: Store) -> list[bytes]:
-    """The keys that are bound to leases."""
+    """Return the keys that are attached to leases, which are those of holders and waiters."""
     return [item.key for item in store.items.values() if item.lease]
 
 
@@ -91,6 +102,7 @@ async def test_a_free_permit_wakes_two_waiters_however_many_there_are(waiters: i
     await quiet()
     asked = [client.reads - old for client, old in zip(clients, before, strict=True)]
     assert tasks[0].done()
+    # The first waiter gets the permit, and the second reads because it has become the first.
     assert [number for number, count in enumerate(asked) if count] == [0, 1]
     assert sum(asked) <= 4
     await cancel(tasks)
@@ -140,11 +152,13 @@ async def test_readers_hold_together_and_do_not_overtake_a_writer(make: Make) ->
     await quiet()
     await first.release()
     await quiet()
+    # The second reader still holds up the writer, and the late reader waits behind the writer.
     assert not writer.done()
     assert not late.done()
     await cancel([writer])
     await quiet()
-    assert late.done()  # the writer that left holds up no reader
+    # A writer that has left holds up no reader.
+    assert late.done()
 
 
 async def cancel(tasks: list[asyncio.Task[RecipeLock]]) -> None:
@@ -162,6 +176,7 @@ async def cancel(tasks: list[asyncio.Task[RecipeLock]]) -> None:
 async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
     kind: str, contended: bool, make: Make, store: Store
 ) -> None:
+    """An acquisition is cancelled after 0 to 59 iterations of the event loop. No key and no lease stays."""
     await prepare(make(), kind)
     first, second = await connected(make()), await connected(make())
     outcomes = set()
@@ -189,11 +204,13 @@ async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
 
 
 async def connected(client: CountingClient) -> CountingClient:
+    """Make one request, so that the client is connected, and return the client."""
     await client.delete("none")
     return client
 
 
 async def quiet_exactly(turns: int) -> None:
+    """Let the event loop run for this many iterations."""
     for _ in range(turns):
         await asyncio.sleep(0)
 
@@ -228,7 +245,8 @@ async def test_a_job_whose_claim_is_lost_is_not_done(make: Make, store: Store) -
     queue = Queue(make(), "x")
     await queue.put("job")
     job = await queue.take().acquire()
-    await make().delete(job.key)  # the holder has not noticed it yet
+    # The claim's key is deleted, and its holder has not noticed that yet.
+    await make().delete(job.key)
     with pytest.raises(LockLost):
         await job.done(Put("result", "1"))
     assert b"result" not in store.items
@@ -240,7 +258,7 @@ async def test_a_job_whose_claim_is_lost_is_not_done(make: Make, store: Store) -
 async def test_a_block_left_with_an_error_has_released_it(
     kind: str, error: type[BaseException], make: Make, store: Store
 ) -> None:
-    """The event loop may end next, with its background tasks."""
+    """The release is complete when the error leaves the block, because the event loop may end right afterwards."""
     await prepare(make(), kind)
     with pytest.raises(error):
         async with KINDS[kind](make()):
@@ -287,7 +305,8 @@ async def test_a_loss_cancels_the_body_and_is_raised(kind: str, make: Make, stor
     await eventually(lambda: not leftovers(store))
     with pytest.raises(LockLost):
         await make().put("data", "1", guards=guards)
-    assert held.state is LockState.LOST  # until it is acquired again
+    # The object stays in the state LOST until it is acquired again.
+    assert held.state is LockState.LOST
     with pytest.raises(LockLost):
         await held.release()
     async with asyncio.timeout(10), held:
@@ -297,14 +316,15 @@ async def test_a_loss_cancels_the_body_and_is_raised(kind: str, make: Make, stor
 
 async def test_a_loss_that_release_has_raised_is_not_raised_again(make: Make, store: Store) -> None:
     async with Semaphore(make(), "x", 1).permit() as held:
-        lease_of(held, store).confirmed -= 3600  # its deadline has passed, which nobody has noticed yet
+        # The last renewal now seems an hour old, so the lease has run out, but nothing has noticed that yet.
+        lease_of(held, store).confirmed -= 3600
         with pytest.raises(LockLost):
             await held.release()
     assert held.state is LockState.LOST
 
 
 async def test_a_body_that_notices_the_loss_itself_is_not_cancelled_too(make: Make) -> None:
-    """A cancellation of its own task would hit the code after the block."""
+    """`done` raises LockLost in the block's own task. A cancellation on top would hit the code after the block."""
     await Queue(make(), "x").put("job")
 
     async def work() -> None:
@@ -321,7 +341,7 @@ async def test_a_body_that_notices_the_loss_itself_is_not_cancelled_too(make: Ma
 
 
 class Blind(CountingClient):
-    """Can neither read nor watch while `failure` is set."""
+    """A client whose reads and watches raise `failure` while that is set. `reads` also counts its watches."""
 
     failure: RaftkvError | None = None
 
@@ -340,6 +360,7 @@ class Blind(CountingClient):
 
 @pytest.mark.parametrize("failure", [Unavailable("nobody is there"), InvalidRequest("permission denied")])
 async def test_a_deleted_key_is_noticed_after_a_time_without_answers(failure: RaftkvError, store: Store) -> None:
+    """The holder's first attempt to watch its key fails. It must try again, and then notice the key's deletion."""
     client = Blind(store)
     held = await Semaphore(client, "x", 1, ttl=0.1).permit().acquire()
     client.failure = failure
@@ -350,7 +371,8 @@ async def test_a_deleted_key_is_noticed_after_a_time_without_answers(failure: Ra
         await client.delete(held.key)
         await held.lost.wait()
     await quiet()
-    assert store.leases == {}  # a lease without its key is not kept alive
+    # A lease whose key is gone is not kept alive.
+    assert store.leases == {}
 
 
 async def test_callbacks_are_called_after_a_loss_but_not_after_a_release(make: Make, store: Store) -> None:
@@ -375,7 +397,8 @@ async def test_a_cancellation_takes_precedence_over_a_loss_not_noticed_yet(make:
 
     task = asyncio.create_task(hold())
     await quiet()
-    lease_of(held, store).confirmed -= 3600  # its deadline has passed, which nobody has noticed yet
+    # The last renewal now seems an hour old, so the lease has run out, but nothing has noticed that yet.
+    lease_of(held, store).confirmed -= 3600
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -431,7 +454,7 @@ async def test_a_waiter_whose_lease_ends_raises_and_the_queue_moves_on(kind: str
 
 
 async def test_a_lease_that_ends_while_entering_gives_no_permit(make: Make, store: Store) -> None:
-    """Either entering raises LockLost, or the permit is lost already."""
+    """The lease ends after 0 to 39 iterations of the event loop. `acquire` raises, or the permit is already lost."""
     client = await connected(make())
     for moment in range(40):
         held = Semaphore(client, "x", 1).permit()
@@ -444,7 +467,8 @@ async def test_a_lease_that_ends_while_entering_gives_no_permit(make: Make, stor
             await task
         except LockLost:
             continue
-        assert not leases or held.state is LockState.LOST  # before the grant there was no lease
+        # At the earliest moments, no lease has been granted yet, so the acquisition succeeds.
+        assert not leases or held.state is LockState.LOST
         if held.state is LockState.HELD:
             await held.release()
 
@@ -453,7 +477,7 @@ async def test_a_lease_that_ends_while_entering_gives_no_permit(make: Make, stor
 async def test_a_waiter_that_has_not_noticed_the_end_of_its_lease_does_not_enter(
     kind: str, make: Make, store: Store
 ) -> None:
-    """etcd's recipes once did: the lease had ended while they waited, and they did not check."""
+    """A waiter must check that its own key still exists when its turn comes. etcd's recipes once did not."""
     holder = await KINDS["permit" if kind == "permit" else "write"](make()).acquire()
     before = set(store.leases)
     waiter = asyncio.create_task(KINDS[kind](make()).acquire())
@@ -481,6 +505,7 @@ async def test_a_waiter_that_times_out_leaves_the_queue(kind: str, make: Make, s
 
 
 async def test_a_cluster_that_does_not_answer_is_not_taken_for_another_holder(make: Make, store: Store) -> None:
+    # The node is frozen for 60 s.
     store.member.loop.stall(60)
     with pytest.raises(DeadlineExceeded, match="the cluster did not answer") as caught:
         await Semaphore(make(), "x", 1).permit(timeout=0.05).acquire()
@@ -545,6 +570,7 @@ async def test_invalid_ttls_and_timeouts_are_refused(bad: float, make: Make) -> 
     with pytest.raises(ConfigError):
         Semaphore(make(), "x", 1, bad).permit()
     with pytest.raises(ConfigError):
+        # 0 and 1e12 are valid timeouts, so those cases try a negative one.
         Semaphore(make(), "x", 1).permit(timeout=bad if bad not in (0, 1e12) else -1)
 
 
@@ -567,7 +593,8 @@ async def test_parties_come_and_go_together_with_few_reads(make: Make) -> None:
     async with asyncio.timeout(20), asyncio.TaskGroup() as group:
         for client in clients:
             group.create_task(take_part(client))
-    assert sum(client.reads for client in clients) < 20 * parties  # not the square of the parties
+    # The number of requests is linear in the number of parties. A quadratic one would reach this bound.
+    assert sum(client.reads for client in clients) < 20 * parties
 
 
 async def test_a_party_too_many_is_refused_and_a_dead_one_can_be_replaced(make: Make, store: Store) -> None:
@@ -583,6 +610,7 @@ async def test_a_party_too_many_is_refused_and_a_dead_one_can_be_replaced(make: 
 
 
 async def test_a_party_whose_lease_ends_while_it_leaves_is_lost(make: Make, store: Store) -> None:
+    """The oldest party keeps its key until the others have left, so its lease can end during `leave`."""
     parties = await asyncio.gather(*(DoubleBarrier(make(), "x", 2).acquire() for _ in range(2)))
     oldest = min(parties, key=lambda party: party.fence)
     lease = lease_of(oldest, store)
@@ -596,16 +624,17 @@ async def test_a_party_whose_lease_ends_while_it_leaves_is_lost(make: Make, stor
 
 async def test_a_party_that_dies_inside_does_not_hold_up_the_others(make: Make, store: Store) -> None:
     parties = await asyncio.gather(*(DoubleBarrier(make(), "x", 3).acquire() for _ in range(3)))
-    for dying in parties:
-        if dying.held:
-            others = [asyncio.create_task(party.leave()) for party in parties if party is not dying]
-            await quiet()
-            assert not any(task.done() for task in others)
-            await store.expire(lease_of(dying, store))
-            async with asyncio.timeout(10):
-                await asyncio.gather(*others)
-            break
-    async with asyncio.timeout(10):  # the next round is not the last one
+    dying, *survivors = parties
+    assert dying.held
+    leaving = [asyncio.create_task(party.leave()) for party in survivors]
+    await quiet()
+    assert not any(task.done() for task in leaving)
+    await store.expire(lease_of(dying, store))
+    async with asyncio.timeout(10):
+        await asyncio.gather(*leaving)
+
+    # The next round must again wait for three parties.
+    async with asyncio.timeout(10):
         early = asyncio.create_task(DoubleBarrier(make(), "x", 3).acquire())
         await quiet()
         assert not early.done()
@@ -623,10 +652,13 @@ async def test_leaving_one_by_one_wakes_each_party_once(make: Make) -> None:
         await quiet(20)
     async with asyncio.timeout(10):
         await asyncio.gather(*leaving)
+    # Each party needs a few requests. If every departure woke all waiting parties, they would need far more.
     assert sum(client.reads for client in clients) - before < 6 * len(parties)
 
 
 async def test_a_party_that_leaves_slowly_does_not_wait_for_the_next_round(make: Make, store: Store) -> None:
+    """A leaving party's reads are held back until two new parties have entered. It must not wait for those."""
+
     class Slow(CountingClient):
         gate = asyncio.Event()
 
@@ -665,5 +697,6 @@ async def test_a_queue_without_items_says_that_it_is_empty(make, timeout, text):
 async def test_a_queue_recommends_only_an_encoding_that_it_accepts(make):
     with pytest.raises(TypeError, match=r"not dict; `raftkv.Json\(\).dumps` encodes"):
         await Queue(make(), "mails").put({})
+    # Unlike a queue, a client has `put_json`, so its error may recommend that method.
     with pytest.raises(TypeError, match="put_json"):
         await make().put("key", {})

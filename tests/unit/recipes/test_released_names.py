@@ -1,4 +1,7 @@
-"""Pickles and programs of earlier releases name the modules of recipes as they were then."""
+"""Programs and pickles of earlier releases still find the recipes under their former module names.
+
+For example, `raftkv.recipes.queue` is an alias of today's `raftkv.recipes.coordination.queue`.
+"""
 
 from __future__ import annotations
 
@@ -22,4 +25,5 @@ def test_imports_by_the_old_names():
 
 def test_pickles_with_the_old_names():
     for module, name in (("event_log", "LogEvent"), ("registry", "Instance"), ("saga.state", "SagaState")):
+        # This is a pickle that consists only of a reference to the class `name` in the former module.
         assert pickle.loads(f"craftkv.recipes.{module}\n{name}\n.".encode()) is getattr(recipes, name)

@@ -1,4 +1,10 @@
-"""Scheduled tasks: each time is done once, also when leaders change, answers are lost and clocks differ."""
+"""`ScheduledTask` runs each scheduled time once, also when leaders change, answers are lost and clocks differ.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.items` has the
+node's keys. After `store.lose = n`, the next n writes are executed but raise OutcomeUnknown. `quiet()` sleeps for 60
+ms, so that all pending work settles. The tasks' wall clock is the fixture `clock`, which starts one second after
+midnight and moves only when a test moves it.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +26,13 @@ from tests.unit.recipes.store import CountingClient, Store, quiet
 
 Make = Callable[[], CountingClient]
 Work = Callable[[ScheduledRun], Coroutine[Any, Any, object]]
+# This key holds the last scheduled time that is done.
 KEY = b"job/.schedule/done"
 MIDNIGHT = datetime(2026, 1, 1, tzinfo=UTC)
 
 
 class Clock:
-    """The wall clock of all tasks. A sleeping task looks at it again and again."""
+    """The wall clock of all tasks. A sleeping task reads it every millisecond."""
 
     def __init__(self) -> None:
         self.now = MIDNIGHT + timedelta(seconds=1)
@@ -44,8 +51,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-class Election:
-    """The holder of the only permit leads."""
+class SemaphoreElection:
+    """An election in which the holder of a semaphore's only permit leads."""
 
     def __init__(self, client: CountingClient) -> None:
         self.client = client
@@ -56,7 +63,8 @@ class Election:
 
 @asynccontextmanager
 async def running(client: CountingClient, work: Work, **settings: Any) -> AsyncIterator[asyncio.Task[None]]:
-    client.election = lambda name, ttl: Election(client)  # type: ignore[assignment, method-assign, misc, return-value]
+    """Run the task "job" during the block, with a scheduled time every 60 s."""
+    client.election = lambda name, ttl: SemaphoreElection(client)  # type: ignore[assignment, method-assign, misc, return-value]
     task = asyncio.create_task(ScheduledTask(client, "job", work, every=60, **settings).run())
     await quiet()
     yield task
@@ -77,17 +85,20 @@ class Runs:
 async def test_each_time_is_done_once_by_one_of_all(make: Make, clock: Clock) -> None:
     runs = Runs()
     async with running(make(), runs, offset=10) as first, running(make(), runs, offset=10):
-        assert runs.times == []  # times before the first start count as done
+        # Times before the first start count as done.
+        assert runs.times == []
         for count in (1, 2):
             await clock.advance(60)
             await eventually(lambda: len(runs.times) >= count)  # noqa: B023 - awaited in the loop
         first.cancel()
-        await clock.advance(180)  # of three times, the latest is made up for
+        # The second task takes over. Of the times 130, 190 and 250, only the latest is made up for.
+        await clock.advance(180)
         await eventually(lambda: len(runs.times) >= 3)
     assert runs.times == [10, 70, 250]
 
 
 async def test_a_schedule_that_is_moved_does_not_run_twice_in_one_period(make: Make, clock: Clock) -> None:
+    """The schedule moves by 5 s after the run at second 60. Second 65 does not run, and second 125 does."""
     runs = Runs()
     async with running(make(), runs):
         await clock.advance(60)
@@ -100,6 +111,7 @@ async def test_a_schedule_that_is_moved_does_not_run_twice_in_one_period(make: M
 
 
 async def test_a_new_leader_with_a_slower_clock_repeats_nothing(make: Make, clock: Clock) -> None:
+    """The second leader's clock passes second 60 again, after the first leader has run that time."""
     runs = Runs()
     async with running(make(), runs):
         await clock.advance(60)
@@ -114,6 +126,7 @@ async def test_a_new_leader_with_a_slower_clock_repeats_nothing(make: Make, cloc
 
 @pytest.mark.parametrize("at_least_once", [False, True])
 async def test_work_that_was_interrupted(at_least_once: bool, make: Make, clock: Clock, store: Store) -> None:
+    """The leader is stopped during the run for second 60. Its successor repeats it only with `at_least_once`."""
     started = Runs()
 
     async def endless(run: ScheduledRun) -> None:
@@ -139,11 +152,13 @@ async def test_a_failure_is_logged_and_its_time_counts_as_done(
     async def fail(run: ScheduledRun) -> None:
         await runs(run)
         if len(runs.times) == 2:
-            store.lose = 2  # the same time may be marked again
+            # The answers to the next two writes of the key are lost, so the task marks the same time three times.
+            store.lose = 2
         raise ZeroDivisionError
 
     async with running(make(), fail, at_least_once=True):
         await clock.advance(60)
+        # The key is written once at the start, and once after the first run.
         await eventually(lambda: store.items[KEY].version == 2)
         await clock.advance(60)
         await eventually(lambda: store.items[KEY].version == 5)
@@ -194,7 +209,7 @@ async def test_invalid_times_are_refused(settings: dict[str, float], field: str,
 
 
 def times_run(cron, start, hours, last_done=None):
-    """Look at a schedule in Berlin every ten minutes, and return the times for which it runs."""
+    """Poll a schedule in Berlin's time zone every ten minutes, and return the day and UTC time of each run."""
     times, done = timetable(None, 0, cron, "Europe/Berlin"), [last_done or start]
     for now in (start + timedelta(minutes=10 * step) for step in range(hours * 6)):
         done += filter(None, [Ledger(done[-1]).due(times, now)])
@@ -203,14 +218,17 @@ def times_run(cron, start, hours, last_done=None):
 
 
 def test_cron_runs_once_a_day_when_the_clocks_change():
+    # On 29 March, the clocks skip 02:30, so the job runs at the change, which is 01:00 UTC.
     assert times_run("30 2 * * *", datetime(2026, 3, 28, tzinfo=UTC), 52, datetime(2026, 3, 27, 1, 30, tzinfo=UTC)) == [
         "28 01:30",
         "29 01:00",
         "30 00:30",
     ]
+    # On 25 October, 02:30 occurs twice, at 00:30 and 01:30 UTC, and only the first runs.
     assert times_run(
         "30 2 * * *", datetime(2026, 10, 24, 12, tzinfo=UTC), 40, datetime(2026, 10, 24, 0, 30, tzinfo=UTC)
     ) == ["25 00:30", "26 01:30"]
+    # An hourly job also runs in the repeated hour.
     assert times_run("0 * * * *", datetime(2026, 10, 24, 23, tzinfo=UTC), 4) == ["25 00:00", "25 01:00", "25 02:00"]
 
 
@@ -226,6 +244,7 @@ def test_cron_runs_once_a_day_when_the_clocks_change():
     ],
 )
 def test_a_wrong_schedule_names_its_argument(arguments, field):
+    """The arguments are `every`, `offset`, `cron` and `timezone`."""
     with pytest.raises(ConfigError) as caught:
         timetable(*arguments)
     assert caught.value.field == field

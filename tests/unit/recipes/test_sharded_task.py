@@ -1,4 +1,9 @@
-"""`ShardedTask` on real nodes in virtual time."""
+"""`ShardedTask` spreads shards over workers, and runs a function for each shard under that shard's lock.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.items` has the
+node's keys. The default TTL is 10 s. Shards move once no worker has joined for 0.3 s, or after 3 s if workers keep
+joining.
+"""
 
 import asyncio
 import itertools
@@ -12,14 +17,24 @@ from raftkv.recipes import ShardedTask
 
 
 class Team:
-    """Workers that record their calls."""
+    """Workers that share 12 shards by default. At the end of its block, it asserts that no shard had two calls at once.
+
+    `holds` has the lock of each shard whose function is running, and `calls` counts the calls that have begun. A
+    cancelled function takes `cleanup_s` to end.
+    """
 
     def __init__(self, make):
-        self.make, self.tasks, self.holds, self.calls, self.overlaps, self.cleanup_s = make, {}, {}, 0, 0, 0
+        self.make = make
+        self.tasks = {}
+        self.holds = {}
+        self.calls = 0
+        self.overlaps = 0
+        self.cleanup_s = 0
 
     async def work(self, shard, hold):
         self.overlaps += shard in self.holds
-        self.holds[shard], self.calls = hold, self.calls + 1
+        self.holds[shard] = hold
+        self.calls = self.calls + 1
         try:
             await asyncio.Event().wait()
         finally:
@@ -27,6 +42,7 @@ class Team:
             del self.holds[shard]
 
     async def join(self, name, shards=12, pause_s=1):
+        """Start a worker, and wait for `pause_s`."""
         self.tasks[name] = await ShardedTask(self.make(), "feeds", shards, self.work, owner=name).__aenter__()
         await asyncio.sleep(pause_s)
 
@@ -35,6 +51,7 @@ class Team:
         await asyncio.sleep(1)
 
     def counts(self):
+        """Return the number of shards that each worker owns, in the order of joining."""
         return [len(task.owned) for task in self.tasks.values()]
 
     async def __aenter__(self):
@@ -50,10 +67,15 @@ async def test_only_the_shards_that_must_move_do_so_and_nothing_is_left(make, st
     async with Team(make) as team:
         for name in "abc":
             await team.join(name)
-        assert (team.counts(), team.calls) == ([4, 4, 4], 12 + 6 + 4)
+        # The first worker has started 12 shards, of which 6 have moved to the second, and then 4 to the third.
+        assert team.counts() == [4, 4, 4]
+        assert team.calls == 12 + 6 + 4
         await team.leave("a")
-        assert (team.counts(), team.calls) == ([6, 6], 26)
+        # Only the 4 shards of "a" have moved.
+        assert team.counts() == [6, 6]
+        assert team.calls == 26
         assert await team.tasks["b"].owners() == {each: name for name in "bc" for each in team.tasks[name].owned}
+        # Idle workers write nothing.
         items = store.items
         await asyncio.sleep(15)
         assert store.items == items
@@ -62,6 +84,7 @@ async def test_only_the_shards_that_must_move_do_so_and_nothing_is_left(make, st
 
 @pytest.mark.slow
 async def test_a_shard_moves_only_after_its_function_has_ended(make):
+    """A function takes 15 s to clean up. Its shard stays until then, even if the worker that wanted it leaves."""
     async with Team(make) as team:
         team.cleanup_s = 15
         await team.join("a", 2)
@@ -86,6 +109,7 @@ async def test_names_do_not_block_each_other_and_workers_take_only_what_they_kno
 
 @pytest.mark.parametrize("error", [None, ValueError, LockLost, asyncio.CancelledError])
 async def test_a_function_that_ends_keeps_its_shard(make, caplog, error):
+    """A function that returns or raises is called again under the same lock, and so with one fencing token."""
     fences = Counter()
 
     async def work(shard, hold):
@@ -96,6 +120,7 @@ async def test_a_function_that_ends_keeps_its_shard(make, caplog, error):
     async with ShardedTask(make(), "feeds", 1, work):
         await asyncio.sleep(10)
     [calls] = fences.values()
+    # The pause between the calls doubles from 0.1 s to 5 s, which allows about eight calls in 10 s.
     assert 5 < calls < 12
     assert ("has failed" in caplog.text) == bool(error)
 
@@ -115,6 +140,7 @@ async def test_the_workers_recover_from_the_deletion_of_all_their_keys(make):
 
 @pytest.mark.slow
 async def test_a_failover_moves_no_shard_and_an_outage_is_survived(virtual):
+    """The leader of three nodes crashes twice. The second crash ends the quorum, so the workers lose their shards."""
     members = await virtual.start(3)
     async with virtual.client() as client, Team(lambda: client) as team:
         await team.join("a")
@@ -122,7 +148,9 @@ async def test_a_failover_moves_no_shard_and_an_outage_is_survived(virtual):
         for counts in ([6, 6], [0, 0]):
             await virtual.leaders()[0].crash()
             await asyncio.sleep(30)
-            assert (team.counts(), team.calls) == (counts, 18)
+            # No call has begun since the first worker's 12 and the second worker's 6.
+            assert team.counts() == counts
+            assert team.calls == 18
         next(each for each in members if not each.is_up).start()
         await asyncio.sleep(30)
         assert team.counts() == [6, 6]
@@ -130,6 +158,10 @@ async def test_a_failover_moves_no_shard_and_an_outage_is_survived(virtual):
 
 @pytest.mark.slow
 async def test_a_function_that_outlives_its_lease_is_cancelled_once_and_does_not_keep_the_shard(make, caplog):
+    """The cleanup takes 9 s, so the worker starts a second call one TTL after the loss, before the first has ended.
+
+    Both cleanups finish, although `run` is cancelled twice during the second.
+    """
     events = []
 
     async def work(shard, hold):
@@ -153,13 +185,15 @@ async def test_a_function_that_outlives_its_lease_is_cancelled_once_and_does_not
 
 
 async def test_run_ends_with_its_client(make):
-    client, team = make(), Team(make)
+    client = make()
+    team = Team(make)
     running = asyncio.ensure_future(ShardedTask(client, "feeds", 2, team.work).run())
     await asyncio.sleep(1)
     await client.close()
     with pytest.raises(Closed):
         await running
-    assert (team.calls, team.holds) == (2, {})
+    assert team.calls == 2
+    assert team.holds == {}
 
 
 @pytest.mark.parametrize(
@@ -175,7 +209,8 @@ async def test_workers_that_start_together_take_each_shard_once(make):
         for name in "abcdef":
             await team.join(name, pause_s=0.03)
         await asyncio.sleep(1)
-        assert (team.counts(), team.calls) == ([2] * 6, 12)
+        assert team.counts() == [2] * 6
+        assert team.calls == 12
 
 
 async def test_a_newcomer_takes_the_shards_of_a_worker_that_leaves_at_once(make):
@@ -194,7 +229,9 @@ async def test_workers_that_join_together_move_each_shard_once(make):
         for name in "abcde":
             await team.join(name, pause_s=0.15)
         await asyncio.sleep(1)
-        assert (team.counts(), team.calls) == ([2] * 6, 12 + 10)
+        # The first worker has started 12 shards, and 10 of them have moved once.
+        assert team.counts() == [2] * 6
+        assert team.calls == 12 + 10
 
 
 @pytest.mark.slow
@@ -203,6 +240,7 @@ async def test_constant_joins_postpone_a_move_only_for_a_while_and_a_free_shard_
         await team.join("first", pause_s=0.2)
         assert team.counts() == [12]
         await team.join("second", pause_s=0.2)
+        # Workers with unrelated shards keep joining for 3.6 s, without a pause of 0.3 s.
         for number in range(18):
             await team.join(str(number), [f"other-{number}"], pause_s=0.2)
         assert team.counts()[:2] == [6, 6]
@@ -210,6 +248,7 @@ async def test_constant_joins_postpone_a_move_only_for_a_while_and_a_free_shard_
 
 @pytest.mark.parametrize(("cleanup_s", "levels"), [(9, ["INFO", "INFO"]), (11, ["INFO", "ERROR", "INFO"])])
 async def test_a_gain_a_handover_and_a_function_that_outlasts_its_ttl_are_logged(make, caplog, cleanup_s, levels):
+    """The gain and the handover are logged as INFO. A cleanup that outlasts the TTL of 10 s adds an error."""
     caplog.set_level("INFO", "raftkv")
     async with Team(make) as team:
         team.cleanup_s = cleanup_s

@@ -1,4 +1,9 @@
-"""A lock object that tasks share never has two holders. The node is real, and the time is virtual."""
+"""A lock object that tasks share never has two holders, even while a block that has lost the lock is still open.
+
+Each test runs with a lock, a leadership and a permit. `make()` returns a new client of one real node, which starts
+empty and runs in virtual time. `store.leases` has the leases on the node. `lease.let_run_out()` tells the holder that a
+lease is lost, and `store.end_lease` ends the lease on the node.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,17 @@
-"""A client whose program has cancelled all tasks, on a real node in virtual time."""
+"""A client keeps working after its program has cancelled all tasks, which is called a *shutdown* here.
+
+`asyncio.run` does that at its end, and so also cancels the client's background tasks. The client restarts its tasks
+only while a call, a renewal or an open block needs them, because the program may be waiting for all tasks to end. For
+an open block, the tasks take a short break every 3 s. After `SHUTDOWN_MAX_S`, the client works as usual again.
+
+Python 3.11 can drop a cancellation, so a cancelled task may *survive* and keep its program from exiting. On that
+version, the client closes itself once survivors have been the only tasks for 20 s. It *spares* itself while any other
+task runs. A task *looks cancelled* if it has swallowed a cancellation, so that `Task.cancelling()` is not 0.
+
+`make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.items` has the
+node's keys, and `store.member.loop.stall(s)` freezes the node for s seconds. `virtual.run` runs a coroutine as a main
+task, and leaves the other tasks alive afterwards.
+"""
 
 import asyncio
 import contextlib
@@ -34,17 +47,20 @@ def leased_keys(store):
 async def test_a_block_keeps_its_lock_and_leaves_no_task(make, store, kind):
     client = make()
     async with LOCKS[kind](client) as lock:
-        await cancel_all()  # the client's tasks must not wait for this block
+        # This call would hang if the client's tasks waited for the end of this block.
+        await cancel_all()
         await asyncio.sleep(10)
         await client.put("result", "", guards=[lock])
-    assert (leased_keys(store), other_tasks()) == ([], set())
+    assert leased_keys(store) == []
+    assert other_tasks() == set()
 
 
 @pytest.mark.parametrize("kind", LOCKS)
 async def test_a_deleted_key_is_still_reported(make, kind):
     async def hold():
         async with LOCKS[kind](make()) as lock:
-            await asyncio.sleep(2)  # the key is watched by now
+            # After this time, the client watches the lock's key.
+            await asyncio.sleep(2)
             await cancel_all()
             await make().delete(lock.key)
             await asyncio.sleep(1)
@@ -58,14 +74,17 @@ async def test_a_lost_registration_is_still_reported(make, store):
         await cancel_all()
         await make().delete(*leased_keys(store))
         await asyncio.sleep(2)
-        assert (registration.lost.is_set(), registration.registered.is_set()) == (True, False)
+        assert registration.lost.is_set() is True
+        assert registration.registered.is_set() is False
 
 
 async def test_a_lock_outside_a_block_is_renewed_without_keeping_tasks(make):
     lock = await make().lock("held", 3).acquire()
     await cancel_all()
+    # The lock of 3 s must have been renewed by now, and this moment lies between two renewals.
     await asyncio.sleep(5.6)
-    assert (lock.held, other_tasks()) == (True, set())
+    assert lock.held is True
+    assert other_tasks() == set()
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.1])
@@ -90,11 +109,14 @@ async def test_a_program_can_wait_for_all_tasks_inside_a_block(make):
         await cancel_all()
         await asyncio.sleep(0.1)
         _, pending = await asyncio.wait(other_tasks(), timeout=5)
-        assert (pending, lock.held) == (set(), True)
+        assert pending == set()
+        assert lock.held is True
 
 
 async def test_a_wait_for_a_lock_outlasts_the_breaks_of_the_tasks(make):
-    holder, client = await make().lock("held", 3).acquire(), make()
+    """The holder releases the lock after 8 s, so the wait spans several TTLs and several breaks."""
+    holder = await make().lock("held", 3).acquire()
+    client = make()
     await client.connect()
     await cancel_all()
     asyncio.get_running_loop().call_later(8, holder.abandon)
@@ -129,6 +151,7 @@ async def test_a_program_that_goes_on_gets_an_ordinary_client(make):
     await cancel_all()
     await asyncio.sleep(SHUTDOWN_MAX_S + 1)
     await client.put("key", "")
+    # The client's background tasks stay alive between calls again.
     assert other_tasks()
 
 
@@ -143,7 +166,12 @@ async def test_a_closed_client_stays_closed(make):
 
 @pytest.mark.parametrize("is_closed", [True, False])
 async def test_a_silent_cluster_delays_the_end_no_longer_than_a_close(make, virtual, caplog, is_closed):
-    client, clock = make(), asyncio.get_running_loop().time
+    """The node is frozen while two locks must be released and a cleanup writes without a timeout.
+
+    The client gives up after `CLOSE_WAIT_S` of virtual time, and names both locks in one error.
+    """
+    client = make()
+    clock = asyncio.get_running_loop().time
 
     async def work(leadership):
         try:
@@ -172,6 +200,8 @@ async def test_a_silent_cluster_delays_the_end_no_longer_than_a_close(make, virt
 
 @pytest.mark.parametrize("turns", range(0, 60, 3))
 async def test_a_second_cancellation_at_any_moment_leaves_nothing(make, store, turns):
+    """The program cancels all tasks again after `turns` iterations of the event loop. All is still released."""
+
     async def hold():
         async with make() as client, client.lock("held", 600), Registry(client).register("shop", "here", ttl=600):
             await asyncio.Event().wait()
@@ -180,12 +210,15 @@ async def test_a_second_cancellation_at_any_moment_leaves_nothing(make, store, t
     await asyncio.sleep(1)
     for task in other_tasks():
         task.cancel()
-    await asyncio.sleep(0.02 if turns > 10 else 0)  # until the restart
+    # The later cases first wait until the client restarts its tasks.
+    await asyncio.sleep(0.02 if turns > 10 else 0)
     for _ in range(turns):
         await asyncio.sleep(0)
     await cancel_all()
     await asyncio.sleep(1)
-    assert (holder.cancelled(), leased_keys(store), other_tasks()) == (True, [], set())
+    assert holder.cancelled() is True
+    assert leased_keys(store) == []
+    assert other_tasks() == set()
 
 
 async def survive(client):
@@ -202,6 +235,7 @@ async def survive(client):
 
 
 def cancel_in_order(first):
+    """Cancel `first`, and then all other tasks except the current one."""
     for task in (first, *(other_tasks() - {first})):
         task.cancel()
 
@@ -210,6 +244,7 @@ def cancel_in_order(first):
 def test_a_shutdown_closes_the_client_of_a_surviving_task_on_python_311(
     make, store, virtual, caplog, main_ends_after_s
 ):
+    """The client closes itself 20 s after the main task has ended, and `Closed` then ends the survivor."""
     client = make()
 
     async def main():
@@ -226,7 +261,9 @@ def test_a_shutdown_closes_the_client_of_a_surviving_task_on_python_311(
     virtual.run(asyncio.sleep(3))
     errors = [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
     if sys.version_info >= (3, 12):
-        assert (survivor.cancel(), errors) == (True, [])
+        assert not survivor.done()
+        assert errors == []
+        survivor.cancel()
     else:
         with pytest.raises(Closed, match="still running 20 s later"):
             survivor.result()
@@ -237,6 +274,7 @@ def test_a_shutdown_closes_the_client_of_a_surviving_task_on_python_311(
 
 @pytest.mark.parametrize("was_cancelled_earlier", [False, True])
 async def test_a_shutdown_spares_the_client_of_a_cancelling_task_that_carries_on(make, caplog, was_cancelled_earlier):
+    """The task that has cancelled the others still runs, so the client stays open although there is a survivor."""
     client = make()
     await client.connect()
     survivor = asyncio.create_task(survive(client))
@@ -247,7 +285,8 @@ async def test_a_shutdown_spares_the_client_of_a_cancelling_task_that_carries_on
     cancel_in_order(survivor)
     await asyncio.sleep(25)
     await client.put("key", "")
-    assert survivor.cancel()
+    assert not survivor.done()
+    survivor.cancel()
     assert "ERROR" not in caplog.text
 
 
@@ -260,11 +299,13 @@ def test_a_shutdown_without_survivors_spares_the_client_for_later_tasks(make, vi
 
 
 async def test_a_shutdown_spares_the_client_of_a_task_that_was_only_cancelled_earlier(make):
+    """The task has used the client since its own cancellation, so the later shutdown does not make it a survivor."""
     client = make()
     asyncio.current_task().cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.sleep(1)
     await client.put("key", "")
+    # Callbacks do the cancelling, so that this task is not spared for having cancelled the others.
     for task in other_tasks():
         asyncio.get_running_loop().call_soon(task.cancel)
     await asyncio.sleep(25)
@@ -272,6 +313,7 @@ async def test_a_shutdown_spares_the_client_of_a_task_that_was_only_cancelled_ea
 
 
 def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual):
+    """The main task cancels all tasks and starts a new one. That one survives the cancellation at the program's end."""
     client = make()
 
     async def main():
@@ -284,11 +326,19 @@ def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(
     survivor = virtual.run(main())
     survivor.cancel()
     virtual.run(asyncio.sleep(22))
-    assert survivor.cancel() if sys.version_info >= (3, 12) else isinstance(survivor.exception(), Closed)
+    if sys.version_info >= (3, 12):
+        assert not survivor.done()
+        survivor.cancel()
+    else:
+        assert isinstance(survivor.exception(), Closed)
 
 
 @pytest.mark.parametrize("is_new", [False, True])
 def test_a_shutdown_spares_the_client_of_a_task_that_later_looks_cancelled(make, virtual, is_new):
+    """A worker that the shutdown did not cancel later swallows a cancellation of its own. It is no survivor.
+
+    With `is_new`, the worker starts just after the shutdown, and otherwise just before it.
+    """
     client = make()
 
     async def carry_on():
@@ -309,10 +359,13 @@ def test_a_shutdown_spares_the_client_of_a_task_that_later_looks_cancelled(make,
 
     worker = virtual.run(reload())
     virtual.run(asyncio.sleep(25))
-    assert worker.cancel()
+    # The worker keeps writing, so a closed client would have ended it.
+    assert not worker.done()
+    worker.cancel()
 
 
 async def test_a_shutdown_spares_a_cancelling_task_that_looks_cancelled_as_the_last_survivor_ends(make):
+    """The task that has cancelled the others swallows a cancellation just as they end. Its client stays open."""
     client = make()
 
     async def work():

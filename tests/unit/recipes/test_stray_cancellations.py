@@ -1,6 +1,6 @@
 """The recipes keep working if the user's code only seems to be cancelled, or if the program cancels their tasks.
 
-The node is real, and the time is virtual.
+`virtual.start()` starts one real node in virtual time, and `virtual.client()` returns a client of it.
 """
 
 import asyncio

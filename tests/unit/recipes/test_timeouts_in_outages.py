@@ -1,4 +1,8 @@
-"""A recipe's wait that times out names an outage, and only an outage. The nodes are real, and the time is virtual."""
+"""When a recipe's wait times out, its error mentions an outage if there is one, and only then.
+
+`virtual` is a cluster of real nodes in virtual time. `virtual.network.cut` holds back a node's answers for some
+seconds, and `virtual.loop.stall` pauses the clients' process.
+"""
 
 import asyncio
 
@@ -60,6 +64,7 @@ SHORT_WAITS = {
 
 @pytest.fixture
 def client(virtual):
+    """Start three nodes, and yield a client that is connected to them."""
     virtual.run(virtual.start(3))
     client = virtual.client()
     virtual.run(client.put("warm", "up"))
@@ -158,6 +163,7 @@ async def test_a_counter_does_not_blame_contention_while_an_earlier_add_gets_no_
 
 @pytest.mark.parametrize("timeout", [0, 0.0001, 3])
 async def test_an_empty_rate_limit_names_no_outage_even_if_a_request_is_in_flight(client, timeout):
+    """The only token is spent. The shortest timeouts end before the node's answer can have arrived."""
     await RateLimit(client, "api", 1, per=3600).acquire()
 
     with pytest.raises(DeadlineExceeded, match="the rate limit 'api' did not allow the call") as raised:

@@ -1,4 +1,7 @@
-"""Seeded histories of one job. They do not depend on what the scheduler does, so any scheduler can play them."""
+"""Seeded histories of one scheduled job, in which processes start, stop and crash, and an operator controls the job.
+
+A history is plain data. It does not depend on what the scheduler does, so any scheduler can play it.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +12,28 @@ from functools import cache
 from random import Random
 from zoneinfo import ZoneInfo
 
-GRID = timedelta(minutes=30)  # every scheduled time is a multiple of this
-# Seconds from a point of the grid. By no clock does an action, which takes a few seconds, straddle a scheduled time or
-# the minute after it.
+# Every scheduled time is a multiple of this.
+GRID = timedelta(minutes=30)
+# An action begins this many seconds from a point of the grid. It takes a few seconds, and on no process's clock does it
+# overlap a scheduled time or the end of the minute after that time.
 ACTION_OFFSETS_S = (-40, 15, 130, 900)
 SLOW_CLOCKS_S = (0, 0, 0, 45, 240)
-LENGTH_MAX = timedelta(days=6)  # beat forgets an entry after a week
+# Celery beat forgets an entry after a week.
+LENGTH_MAX = timedelta(days=6)
 ACTIONS = 14
-# A winter's day, and the days before the clocks change in Berlin.
+# Histories begin on a winter's day, or on the day before the clocks change in Berlin.
 STARTS = [datetime(2027, month, day, tzinfo=UTC) for month, day in ((1, 12), (3, 27), (10, 30))]
 
 
 @dataclass(frozen=True)
 class Timetable:
-    """Finds its times by trying each point of the grid, and shares no code with the schedulers."""
+    """The scheduled times of a job. It finds them by trying each point of the grid, and shares no product code."""
 
     minute: int
     hours: tuple[int, ...]
     zone: str = "UTC"
-    every_h: int | None = None  # if it is given to `ScheduledTask` as an interval
+    # If this is set, `ScheduledTask` gets the timetable as an interval instead of a cron expression.
+    every_h: int | None = None
     as_in_celery: bool = False
 
     def __repr__(self) -> str:
@@ -41,6 +47,7 @@ class Timetable:
         return _is_on(self, time)
 
     def between(self, after: datetime, until: datetime) -> list[datetime]:
+        """Return the scheduled times after `after`, up to and including `until`."""
         first = on_grid(after) + GRID
         return [time for n in range((until - first) // GRID + 1) if (time := first + n * GRID) in self]
 
@@ -58,8 +65,9 @@ class Timetable:
 
 @cache
 def _is_on(timetable: Timetable, time: datetime) -> bool:
-    """In cron, a fixed time that the clocks skip follows the change, and one that they repeat counts once.
+    """Return whether `time` is a scheduled time of the timetable.
 
+    In cron, a fixed time that a change of the clocks skips runs at the change, and a time that occurs twice runs once.
     Celery keeps the minute of a skipped time, and leaves out the repeated hour even for an hourly entry.
     """
     local = time.astimezone(zone := ZoneInfo(timetable.zone))
@@ -71,6 +79,7 @@ def _is_on(timetable: Timetable, time: datetime) -> bool:
 
 
 def on_grid(moment: datetime) -> datetime:
+    """Round `moment` down to a point of the grid."""
     return moment - (moment - STARTS[0]) % GRID
 
 
@@ -79,7 +88,8 @@ def every(hours: int, first: int = 0, minute: int = 0) -> Timetable:
 
 
 BERLIN = "Europe/Berlin"
-FAMILIES = [  # within one, times coincide or are half a period apart
+# Within one family, the scheduled times coincide or are half a period apart.
+FAMILIES = [
     [*(Timetable(0, hours) for hours in ((9,), (13,), (21,), (22,), (9, 21), (9, 13))), Timetable(0, (9,), BERLIN)],
     [every(1), every(1, 0, 30), every(2), every(2, 1), Timetable(30, tuple(range(24)), BERLIN)],
     [every(6), every(6, 3), every(6, 1), every(24, 9), Timetable(0, (1, 7, 13, 19), BERLIN)],
@@ -89,10 +99,13 @@ FAMILIES = [  # within one, times coincide or are half a period apart
 
 @dataclass(frozen=True)
 class Process:
+    """One scheduler process, whose clock is `slow` behind the true time."""
+
     name: str
     timetable: Timetable | None  # None for an instance of beat that lacks the entry
     slow: timedelta
-    started: datetime  # like all times of a history, by a clock that is right
+    # Like all times of a history, this is the true time.
+    started: datetime
 
     def __str__(self) -> str:
         return f"{self.name} {self.timetable}, {self.slow.seconds} s slow"
@@ -100,12 +113,16 @@ class Process:
 
 @dataclass(frozen=True)
 class Step:
+    """One event of a history."""
+
     at: datetime
     kind: str
     """start, stop, crash, pause, resume, request, remove; or due, when the leader's clock reaches one of its times."""
     process: Process | None
-    leader: Process | None  # afterwards
-    hangs: bool = False  # the run that is due lasts until the next step, which ends its process
+    # This is the process that leads after the step.
+    leader: Process | None
+    # If this is true, the run that is due lasts until the next step, which ends its process.
+    hangs: bool = False
 
 
 @dataclass(frozen=True)
@@ -115,6 +132,7 @@ class History:
 
 
 def generate(seed: int, *, beat: bool) -> History:
+    """Return the history of this seed, for Celery beat if `beat` is true, and otherwise for `ScheduledTask`."""
     random = Random(seed)
     family = random.choice([*FAMILIES, list(itertools.chain(*FAMILIES))])
     timetables = [replace(each, as_in_celery=beat) for each in random.sample(family, random.choice((2, 3)))]
@@ -126,7 +144,8 @@ def generate(seed: int, *, beat: bool) -> History:
 
     now = start = random.choice(STARTS) + random.randrange(48) * GRID + timedelta(minutes=15)
     steps: list[Step] = []
-    queue: list[Process] = []  # of the election
+    # These are the candidates of the election, of which the first leads.
+    queue: list[Process] = []
     version, is_paused, exists = timetables[0], False, False
     for number in range(ACTIONS):
         leader = queue[0] if queue else None
@@ -166,7 +185,7 @@ def generate(seed: int, *, beat: bool) -> History:
 
 
 def _next_moment(random: Random, now: datetime, timetables: list[Timetable], leader: Process | None) -> datetime:
-    """Soon, or close to a scheduled time, or after a few of them."""
+    """Choose the time of the next action: soon, or close to a scheduled time, or after a few scheduled times."""
     point = on_grid(now)
     if (choice := random.random()) > 0.45:
         timetable = random.choice(timetables)
@@ -175,6 +194,7 @@ def _next_moment(random: Random, now: datetime, timetables: list[Timetable], lea
         if choice > 0.8:
             point += random.randrange(8) * GRID
         if leader and leader.timetable:
-            point = min([point, *leader.timetable.between(now, point)[2:]])  # more would only cost time
+            # More than three due times in a row would only make the test slower.
+            point = min([point, *leader.timetable.between(now, point)[2:]])
     moments = [point + n * GRID + timedelta(seconds=each) for n in (0, 1, 2) for each in ACTION_OFFSETS_S]
     return random.choice([moment for moment in moments if moment > now][:4])

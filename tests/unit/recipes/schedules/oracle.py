@@ -1,4 +1,8 @@
-"""What a schedule owes, by the documented rules. It follows a history, and shares no code with the schedulers."""
+"""A model of which scheduled times must run, by the documented rules. It shares no code with the schedulers.
+
+A time is *owed* if it still has to run. An *entry* is a record in the job's history, or in Celery beat the job itself.
+An instance of beat *lacks* the job if its schedule does not contain the job.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +11,16 @@ from typing import NamedTuple
 
 from tests.unit.recipes.schedules.histories import GRID
 
-REACH = timedelta(seconds=60)  # how long before its process leads a changed timetable may take effect
-SKEW = timedelta(minutes=5)  # no two clocks differ by more
+# A changed timetable may take effect up to this long before its process leads.
+REACH = timedelta(seconds=60)
+# No two clocks differ by more than this.
+SKEW = timedelta(minutes=5)
 UNCLEAR = "the instance that lacked the entry is about as old as the entry"
 
 
 class Verdict(NamedTuple):
+    """Whether a scheduled time must run, and the rule that says so."""
+
     runs: bool | None  # None if the rules allow both
     rule: str
 
@@ -29,22 +37,32 @@ class Oracle:
         self._forget()
 
     def _forget(self):
-        self._timetable = None  # of the last leader that had the job
+        """Reset the model to a job that does not exist."""
+        # This is the timetable of the last leader that had the job.
+        self._timetable = None
         self._timetables = set()
+        # These are the times at which the job was added, and at which it last came back after a leader had lacked it.
         self._added = self._returned = None
-        self._served_until = None  # by the clock of that leader
-        self._lacking = []  # the leaders since then
-        self._changes = []  # the timetables that were replaced since the last run
+        # The last leader that had the job led until this time, by its own clock.
+        self._served_until = None
+        # These are the leaders since then, all of which lack the job.
+        self._lacking = []
+        # These timetables were replaced since the last run.
+        self._changes = []
         self._last_run = self._announced = self._interrupted = None
         self._is_paused = False
-        self._ran, self._paused_times, self._entries = set(), set(), set()
-        self._cancelled = set()  # the times that the last change has recorded as missed
+        self._ran = set()
+        self._paused_times = set()
+        self._entries = set()
+        # The last change of the timetable has recorded these times as missed.
+        self._cancelled = set()
         self._pauses = []  # [from, until]
 
     def _fault(self, rule, detail=""):
         self.faults.append((rule, self._step, str(detail)))
 
     def observe(self, step, runs, job):
+        """Check one step, given the times that ran during it, and the `job` as `Jobs` reports it afterwards."""
         self._step, before, leader = step, self._leader, step.leader
         self._leader = leader
         if before and before.timetable:
@@ -56,10 +74,8 @@ class Oracle:
         elif step.kind == "resume":
             self._pauses[-1][1] = step.at
         self._is_paused = bool(self._pauses) and self._pauses[-1][1] is None
-        self._known, self._entries = (
-            self._entries,
-            self._entries | set(filter(None, (*job.history, job.running) if job else ())),
-        )
+        self._known = self._entries
+        self._entries = self._entries | set(filter(None, (*job.history, job.running) if job else ()))
 
         if leader and not leader.timetable and leader is not before:
             self._lacking.append(leader)
@@ -85,6 +101,7 @@ class Oracle:
                 self._fault("a change needs no attention", job.attention)
 
     def _come_due(self, time, runs):
+        """Check a step in which the leader's clock reaches the scheduled `time`."""
         verdict = self._verdict(time, self._changes)
         self._judge({time: verdict}, runs)
         if not self._is_paused and bool(runs) != (self._announced == time):
@@ -95,7 +112,7 @@ class Oracle:
             self._expect_entry(time, "a time that a change skips leaves an entry", by_change=verdict.runs is False)
 
     def _verdict(self, time, changes):
-        """For a time of the leader's timetable that is owed, unless it is done or too close to the last run."""
+        """Decide whether a time of the leader's timetable must run. `changes` has the timetables since the last run."""
         if time in self._ran and not (self._repeats and time == self._interrupted):
             return Verdict(False, "no time runs twice")
         if self._is_paused:
@@ -125,6 +142,7 @@ class Oracle:
         return Verdict(None, "the period is uneven, or there were several changes")
 
     def _take_over(self, now, runs):
+        """Check a step in which a process that has the job becomes the leader, at `now` by its own clock."""
         leader, old, since, lacking = self._leader, self._timetable, self._served_until, self._lacking
         new, started = leader.timetable, leader.started - leader.slow
         self._timetable, self._lacking, self._served_until = new, [], max(now, since or now)
@@ -138,7 +156,8 @@ class Oracle:
             self._cancelled = {entry.scheduled for entry in self._entries - self._known if entry.outcome == "missed"}
         effective = now - REACH if self._is_beat else max(started, now - REACH)
         newest = max((each.started for each in lacking), default=None)
-        was_removed = newest and newest > self._returned + SKEW  # by an instance that is newer than the entry
+        # The job was removed if an instance that is newer than the job has lacked it.
+        was_removed = newest and newest > self._returned + SKEW
         may_be_removed = newest and newest > self._added - SKEW
 
         def verdict(time):
@@ -179,7 +198,7 @@ class Oracle:
             self._expect_entry(time, "the latest time of a standby's timetable leaves an entry", by_change=True)
 
     def _judge(self, verdicts, runs):
-        """`verdicts` begins with the latest time."""
+        """Compare the runs with the verdicts, which begin with the latest time, and remember the runs."""
         possible = [time for time, verdict in verdicts.items() if verdict.runs is not False]
         runs = [time or (possible or list(verdicts))[0] for time in runs]
         if len(runs) > 1 or not set(runs) <= verdicts.keys():
@@ -202,6 +221,7 @@ class Oracle:
                 self._changes = []
 
     def _expect_entry(self, time, rule, *, by_change=False):
+        """Check that the history records `time` as missed, unless it has run or the job was paused or absent."""
         if time in self._ran or time in self._paused_times or self._is_paused or time <= self._added:
             return
         if any(first <= time + SKEW and time <= last for first, last in self._pauses):
@@ -214,6 +234,7 @@ class Oracle:
             self._fault("an entry says that a change is the cause", time)
 
     def _covers(self, entry, time):
+        """Return whether a missed entry, which stands for `count` consecutive times, includes `time`."""
         return entry.scheduled >= time and any(
             time in each and entry.scheduled in each and len(each.between(time, entry.scheduled)) < entry.count
             for each in self._timetables
