@@ -1,6 +1,7 @@
-"""The application of test_deployments.py, for gunicorn, Celery beat and uvicorn. It writes files in its folder.
+"""The application that test_deployments.py runs in gunicorn, Celery beat and uvicorn.
 
-The file `version` says which version a process that starts is. Version 2 has an executor and entries that 1 lacks.
+Each piece of work appends a line to a *ledger*, a file in the working directory. A process reads its version from the
+file `version` when it starts. Version 2 has an executor and two Celery entries that version 1 lacks.
 """
 
 import atexit
@@ -30,6 +31,7 @@ def export():
 
 
 def wsgi():
+    """Return a WSGI application with APScheduler. Each request adds a job that sends a mail."""
     from apscheduler.events import EVENT_JOB_EXECUTED
     from apscheduler.schedulers.background import BackgroundScheduler
 
@@ -59,6 +61,7 @@ def wsgi():
 
 
 def asgi():
+    """Return an ASGI application whose idempotent handler books a payment and returns a random receipt."""
     from starlette.applications import Starlette
     from starlette.responses import PlainTextResponse
     from starlette.routing import Route
@@ -74,6 +77,7 @@ def asgi():
 
 
 def celery():
+    """Return a Celery application. The argument of each message is the number of its entry's earlier runs."""
     from celery import Celery
     from celery.beat import BeatLazyFunc
     from celery.signals import beat_init

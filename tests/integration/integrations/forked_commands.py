@@ -1,4 +1,4 @@
-"""Runs `python -m ...` in a child of a fork server that has imported the libraries. Imports take most of a start."""
+"""Runs `python -m ...` in a child of a fork server, which saves the time for importing `LIBRARIES` at each start."""
 
 import atexit
 import os
@@ -25,6 +25,7 @@ LIBRARIES = [
 
 
 def run(words, folder, variables):
+    """Run the module and arguments in `words` as a program in `folder`, and append its output to the file `log`."""
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(variables)
@@ -32,9 +33,11 @@ def run(words, folder, variables):
     os.dup2(log, 1)
     os.dup2(log, 2)
     sys.argv[:] = words
-    site.addsitedir(str(folder))  # `python -m` finds the application there too
+    # `python -m` would also find the application in the working directory.
+    site.addsitedir(str(folder))
     try:
         runpy.run_module(words[0], run_name="__main__", alter_sys=True)
-    finally:  # as at an ordinary exit; multiprocessing would skip the second step
+    # Finish as an ordinary exit does. multiprocessing would skip the `atexit` functions.
+    finally:
         threading._shutdown()
         atexit._run_exitfuncs()

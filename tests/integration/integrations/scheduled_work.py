@@ -1,6 +1,8 @@
-"""The applications that the tests of the schedulers' adapters run. Each call appends a line to a file.
+"""The applications that the tests of the schedulers' adapters run. Each run of a job appends a line to a file.
 
-As a module it is a Celery application. As a program it runs the APScheduler class that its argument names.
+As a module, this is a Celery application whose broker is a folder. As a program, it runs the APScheduler class that its
+argument names. The schedulers and the adapters are real. `JobGroup.claim` is wrapped so that a test can freeze the
+process just before or after it claims a run.
 """
 
 import asyncio
@@ -16,6 +18,7 @@ TTL = os.environ.get("TTL", "3")
 
 
 def note(path, text=""):
+    """Append this process's pid and `text` to a file."""
     with Path(path).open("a") as file:
         file.write(f"{os.getpid()} {text}\n")
 
@@ -36,7 +39,7 @@ def wait_for(path):
 
 
 def freeze_once(step):
-    """Stop this process before or after its next claim, if the test has asked for that."""
+    """Stop this process with SIGSTOP if the test has created the file `freeze-<step>-<pid>`."""
     try:
         Path(f"freeze-{step}-{os.getpid()}").unlink()
     except FileNotFoundError:
@@ -72,7 +75,7 @@ def celery_app():
 
     @after_task_publish.connect(weak=False)
     def deliver(**_):
-        """kombu creates a message's file before it writes it, and a worker that reads it in between exits."""
+        """Move finished messages into the queue. kombu writes in place, and a worker exits on a half-written file."""
         for message in outbox.iterdir():
             message.rename(Path("queue", message.name))
 
@@ -82,7 +85,7 @@ def celery_app():
         freeze_around_claims()
 
     def identity():
-        """An entry is sent twice if two messages follow the same last run."""
+        """Return the sender's pid and the entry's run count. Two messages with one count are a duplicate."""
         return json.dumps([os.getpid(), beat["entries"]["tick"].total_run_count])
 
     app.conf.beat_schedule = {"tick": {"task": "note", "schedule": 0.3, "args": ("notes", BeatLazyFunc(identity))}}
@@ -110,7 +113,8 @@ def run_apscheduler(kind):
 
     try:
         asyncio.run(in_loop()) if kind == "asyncio" else scheduler.start()
-        while True:  # a signal that another thread receives ends no sleep
+        # The sleeps are short because a signal that another thread receives does not end them.
+        while True:
             time.sleep(0.01)
     finally:
         if kind != "asyncio":

@@ -1,4 +1,13 @@
-"""The job store, with real schedulers in this process."""
+"""APScheduler's job store, with real schedulers in this process.
+
+`blocking_client` is a client of three real raftkv nodes, in a fresh, empty namespace. The schedulers elect a leader,
+which claims each due time in the job's key, `app/.group/state/<id>`, and then runs it. `Jobs` is the operator's view,
+in which a job is called "app/<id>", and all jobs with a date trigger share "app/(one-off)".
+
+A job without a trigger runs once, at once. A cron job for "2020,2100" with `next_run_time=PAST` runs at once, and then
+not before 2100. As a job's function, `int` does nothing, `fail` raises OSError("disk full"), `wait_for` waits until a
+file exists, and `note` appends a line to a file.
+"""
 
 import asyncio
 import base64
@@ -35,7 +44,7 @@ def endpoints(request):
 
 @pytest.fixture
 def start(blocking_client):
-    """Start a scheduler. `start.ran` has the job id and scheduled time of each run, in any of them."""
+    """Return a function that starts a scheduler. `start.ran` has the job ID and scheduled time of each run in any."""
     started = []
 
     def start(*, paused=False, kind=BackgroundScheduler, client=blocking_client, ttl=30, **options):
@@ -59,12 +68,13 @@ def jobs(blocking_client):
 
 
 def outcomes(jobs, name):
+    """Return the outcome and the error of each recorded run of a job, the newest first."""
     job = jobs.get(f"app/{name}")
     return [(run.outcome, run.error) for run in job.history] if job else []
 
 
 def settle(start, scheduler, count=0):
-    """Wait for `count` runs, and until all earlier times have been dealt with. Return the runs."""
+    """Wait for `count` runs, and then for a new marker job, so that all earlier times are done. Return the runs."""
     until(lambda: len(start.ran) >= count)
     marker = scheduler.add_job(int).id
     until(lambda: marker in dict(start.ran))
@@ -81,7 +91,8 @@ def test_it_behaves_as_a_job_store(start):
     with pytest.raises(ConflictingIdError):
         two.add_job(print, id="late")
     two.modify_job("late", name="renamed")
-    assert (one.get_job("late").name, one.get_job("late").args) == ("renamed", ("ä",))
+    assert one.get_job("late").name == "renamed"
+    assert one.get_job("late").args == ("ä",)
     two.remove_job("late")
     assert one.get_job("late") is None
     with pytest.raises(JobLookupError):
@@ -94,6 +105,7 @@ def test_it_behaves_as_a_job_store(start):
 
 @ON_ETCD_TOO
 def test_each_firing_runs_once_and_a_paused_scheduler_only_adds(start, jobs):
+    """A job fires every 50 ms while its two workers pause one after the other. No time is repeated or left out."""
     adder, workers = start(paused=True), [start(), start()]
     times = {"seconds": 0.05, "start_date": (first := datetime.now(UTC)), "next_run_time": first}
     adder.add_job(int, "interval", id="a/b", coalesce=False, max_instances=1000, **times)
@@ -101,6 +113,7 @@ def test_each_firing_runs_once_and_a_paused_scheduler_only_adds(start, jobs):
         until(lambda count=len(start.ran): len(start.ran) > count + 3)  # noqa: B008
         worker.pause()
         until(lambda: (job := jobs.get("app/a%2Fb")) and not job.standby)
+    # The scheduler that has added the job does not take over, although it is the only one left.
     until(lambda: jobs.get("app/a%2Fb").runner is None)
     for worker in workers:
         worker.shutdown()
@@ -109,6 +122,7 @@ def test_each_firing_runs_once_and_a_paused_scheduler_only_adds(start, jobs):
 
 
 def test_a_time_that_has_fired_stays_done_whatever_a_slow_worker_stores(start):
+    """Adding the same jobs again, with the time that has already run, does not run that time again."""
     scheduler = start()
     for _ in range(2):
         scheduler.add_job(int, "date", run_date=PAST, id="once", replace_existing=True)
@@ -118,6 +132,7 @@ def test_a_time_that_has_fired_stays_done_whatever_a_slow_worker_stores(start):
 
 
 def test_a_starting_worker_keeps_the_firing_that_is_waiting(start):
+    """A worker replaces an overdue job with the same definition, as at each start. The overdue time still runs."""
     start(paused=True).add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="job")
     worker = start(paused=True)
     worker.add_job(int, "cron", year="2020,2100", id="job", replace_existing=True)
@@ -127,6 +142,7 @@ def test_a_starting_worker_keeps_the_firing_that_is_waiting(start):
 
 @ON_ETCD_TOO
 def test_lost_answers_and_late_copies_change_nothing(start, blocking_client, endpoints):
+    """Every put is executed but loses its answer. Each takes effect once, and is refused if it arrives again."""
     with Client(endpoints, namespace=blocking_client.namespace, timeout=30) as lossy:
         put, sent = lossy.async_client.put, []
 
@@ -141,6 +157,7 @@ def test_lost_answers_and_late_copies_change_nothing(start, blocking_client, end
         scheduler.add_job(int, "date", run_date=FUTURE, id="removed").remove()
         scheduler.add_job(int, "date", run_date=FUTURE, id="changed").modify(name="first").modify(name="second")
         assert settle(start, scheduler, 1) == [("once", PAST)]
+        # There were at least three additions, one removal, two changes and one claim.
         assert len(sent) >= 7
         for arguments, options in sent:
             with pytest.raises(ConditionFailed):
@@ -151,12 +168,15 @@ def test_lost_answers_and_late_copies_change_nothing(start, blocking_client, end
 
 def test_a_claim_that_the_scheduler_has_not_taken_is_given_back(start, blocking_client):
     class Deaf(BackgroundScheduler):
+        """A scheduler that never wakes up to take the runs that the job store has claimed for it."""
+
         def wakeup(self):
             woken.append(threading.current_thread())
 
     woken = []
     first = start(kind=Deaf)
     first.add_job(int, "date", run_date=PAST, id="once")
+    # The store's own thread calls `wakeup` once it has claimed the run, which removes the one-off job.
     until(lambda: set(woken) - {threading.current_thread()})
     assert first.get_job("once") is None
     first.shutdown()
@@ -165,6 +185,7 @@ def test_a_claim_that_the_scheduler_has_not_taken_is_given_back(start, blocking_
 
 @pytest.mark.parametrize("wait", [True, False])
 def test_during_a_shutdown_only_the_running_job_stays_reserved(start, jobs, tmp_path, wait):
+    """While the old scheduler finishes a job, the new one runs other jobs, but defers a request for that job."""
     old = start()
     old.add_job(wait_for, "cron", year="2020,2100", next_run_time=PAST, args=[tmp_path / "go"], id="long")
     until(lambda: (job := jobs.get("app/long")) and job.running)
@@ -175,7 +196,9 @@ def test_during_a_shutdown_only_the_running_job_stays_reserved(start, jobs, tmp_
         jobs.run_now("app/long")
         assert settle(start, new) == []
         job = jobs.get("app/long")
-        assert (job.requested, job.running.scheduled, job.history) == (True, PAST, ())
+        assert job.requested is True
+        assert job.running.scheduled == PAST
+        assert job.history == ()
     finally:
         (tmp_path / "go").touch()
         shutdown.join()
@@ -185,6 +208,8 @@ def test_during_a_shutdown_only_the_running_job_stays_reserved(start, jobs, tmp_
 @pytest.mark.parametrize("obstacle", ["no executor", "closed pool", "deaf scheduler"])
 def test_a_process_that_cannot_start_a_job_leaves_it_to_another(start, jobs, caplog, obstacle):
     class Deaf(BackgroundScheduler):
+        """A scheduler that never wakes up to take the runs that the job store has claimed for it."""
+
         def wakeup(self):
             pass
 
@@ -209,9 +234,11 @@ def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path, caplog):
     try:
         scheduler.add_job(int, executor="other")
         until(lambda: start.ran)
+        # Job "0" occupies the only thread, so the other two have not been claimed.
         assert [job.id for job in scheduler.get_jobs()] == ["1", "2"]
         full_since = until(lambda: scheduler._jobstores["default"]._dispatcher._full_since)
-        full_since["default"] -= 30  # instead of waiting for the store's `ttl`
+        # The store logs a pool that has been full for its `ttl` of 30 s. The test skips that wait.
+        full_since["default"] -= 30
         until(lambda: "executor 'default' has had no free worker" in caplog.text)
     finally:
         (tmp_path / "go").touch()
@@ -222,11 +249,12 @@ def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path, caplog):
 @pytest.mark.timeout(1800)
 def test_ten_thousand_jobs_run_and_change_hands(start, blocking_client, caplog):
     def wait_for_runs(count):
-        """However slow the machine is, it must make progress."""
+        """Wait for `count` runs. The time limit applies to each hundred runs, so a slow machine passes."""
         while (done := len(start.ran)) < count:
             until(lambda: len(start.ran) >= min(count, done + 100), f"more than {done} runs")
 
     start(paused=True).add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="model")
+    # Copy one stored job 10,000 times, which is faster than adding each.
     model = blocking_client.get("app/.group/state/model").decode(Json())
     job = pickle.loads(base64.b64decode(model["job"]))
     for hundred in range(100):
@@ -266,10 +294,12 @@ def test_outcomes_appear_in_jobs(start, jobs, tmp_path):
 
 
 def test_the_controls_of_jobs_work_or_are_refused(start, jobs):
+    """An operator can pause, run and resume a job, but cannot undo APScheduler's pause or control one-off jobs."""
     scheduler = start()
     job = scheduler.add_job(int, "cron", year=2100, id="job")
     until(lambda: jobs.get("app/job"))
     assert jobs.pause("app/job").paused
+    # A time that comes due during the operator's pause passes without a run.
     job.modify(next_run_time=PAST)
     until(lambda: scheduler.get_job("job").next_run_time.year == 2100)
     assert settle(start, scheduler) == []
@@ -285,6 +315,7 @@ def test_the_controls_of_jobs_work_or_are_refused(start, jobs):
 
 
 def test_bad_jobs_stop_no_other_and_an_unloadable_one_stays(start, jobs, blocking_client):
+    """One job cannot be unpickled, one has no executor, and one is not JSON. The marker of `settle` still runs."""
     adder = start(paused=True)
     adder.add_job(int, "interval", hours=1, next_run_time=PAST, id="newer")
     adder.add_job(int, "interval", hours=1, next_run_time=datetime.now(UTC), id="homeless", executor="missing")

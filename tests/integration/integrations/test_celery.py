@@ -1,4 +1,10 @@
-"""The scheduler for Celery beat, ticking in this process with a broker in memory."""
+"""The scheduler for Celery beat, ticking in this process, with a broker in memory and three real raftkv nodes.
+
+The instances of beat elect a leader, which sends the due entries. An entry's last run and run count are stored in its
+*state*, the key `app/.group/state/<entry>`. If the leader's schedule lacks an entry, the entry is *retired*, and its
+state gets a lease so that it expires. `Jobs` is the operator's view, in which an entry is called "app/<entry>".
+`ask_raftkv` runs a `raftkv` command, and returns its exit status, output and error output.
+"""
 
 import json
 import threading
@@ -25,12 +31,15 @@ HOURLY = {"task": "work", "schedule": 3600}
 
 
 class Beats:
+    """The instances of beat for one application. They tick only during `until`."""
+
     def __init__(self, client):
         self.client, self.jobs, self.schedulers = client, Jobs(client), []
         self.name = f"{client.namespace.decode()}app"
         self._queue, self._sent = uuid.uuid4().hex, []
 
     def start(self, entries, **settings):
+        """Start an instance with this schedule, and return its scheduler."""
         self.app = Celery("app", broker="memory://", set_as_current=False)
         settings = {"raftkv_name": self.name, "raftkv_ttl": 30, "result_expires": None} | settings
         self.app.conf.update(beat_schedule=entries, task_default_queue=self._queue, **settings)
@@ -38,9 +47,11 @@ class Beats:
         return self.schedulers[-1]
 
     def until(self, condition):
+        """Tick all instances until `condition` returns a true value, and return that value."""
         return until(lambda: [scheduler.tick() for scheduler in self.schedulers] and condition())
 
     def sent(self):
+        """Return the task names of all messages that the broker has received so far."""
         with self.app.connection_for_read() as connection:
             while message := connection.default_channel.basic_get(self._queue, no_ack=True):
                 self._sent.append(message.headers["task"])
@@ -51,6 +62,7 @@ class Beats:
         return item and json.loads(item.value)
 
     def set_last_run(self, entry, time):
+        """Store that the entry has run 7 times, last at `time`."""
         self.client.put_json(f"app/.group/state/{entry}", {"last_run_at": time.isoformat(), "total_run_count": 7})
 
     def history(self, entry):
@@ -73,6 +85,10 @@ def hours_ago(hours):
 
 
 def test_a_successor_continues_from_the_last_run_time(beats, endpoints):
+    """The first leader sends the overdue entry "a". Its successor does not send it again, and retires "retired".
+
+    The entry "new" has never run, so it waits for its first hour.
+    """
     beats.set_last_run("a", hours_ago(5))
     entries = {"a": HOURLY, "new": HOURLY | {"task": "new"}}
     first = beats.start(entries | {"retired": HOURLY})
@@ -81,9 +97,11 @@ def test_a_successor_continues_from_the_last_run_time(beats, endpoints):
     beats.until(lambda: beats.jobs.get("app/a").standby)
     first.close()
     beats.until(lambda: beats.client.get("app/.group/state/retired").lease and beats.jobs.get("app/retired").retired)
+    # A retired entry fails a check by name, but a check by prefix leaves it out.
     assert ask_raftkv(endpoints[0], "jobs", "check", f"{beats.name}/retired")[0] == 1
     assert "retired" not in ask_raftkv(endpoints[0], "jobs", "check", "--prefix", beats.name)[1]
-    assert (beats.sent(), beats.state("a")["total_run_count"]) == (["work"], 8)
+    assert beats.sent() == ["work"]
+    assert beats.state("a")["total_run_count"] == 8
     beats.until(lambda: (beats.jobs.get("app/a").next_time or hours_ago(1)) > hours_ago(-0.9))
     assert ask_raftkv(endpoints[0], "jobs", "check", f"{beats.name}/a")[0] == 0
     assert "every 3600 s" in ask_raftkv(endpoints[0], "jobs", "list", beats.name)[1]
@@ -91,6 +109,7 @@ def test_a_successor_continues_from_the_last_run_time(beats, endpoints):
 
 
 def test_an_entry_outlives_a_version_that_lacks_it(beats):
+    """An entry is retired by a rollback, and comes back with its pause and its run count."""
     beats.set_last_run("a", hours_ago(0.5))
     new = beats.start({"a": HOURLY})
     beats.until(lambda: beats.jobs.get("app/a"))
@@ -101,10 +120,12 @@ def test_an_entry_outlives_a_version_that_lacks_it(beats):
     beats.start({"a": HOURLY})
     old.close()
     beats.until(lambda: not beats.jobs.get("app/a").retired and not beats.client.get("app/.group/state/a").lease)
-    assert (beats.jobs.get("app/a").paused, beats.state("a")["total_run_count"]) == (True, 7)
+    assert beats.jobs.get("app/a").paused is True
+    assert beats.state("a")["total_run_count"] == 7
 
 
 def test_a_crontab_that_has_moved_waits_for_its_next_time(beats):
+    """A daily entry that ran 5 hours ago moves to the hour 3 hours ago. That time passed before the change."""
     beats.set_last_run("a", hours_ago(100))
     old = beats.start({"a": {"task": "work", "schedule": crontab(0, hours_ago(5).hour)}})
     beats.until(lambda: beats.history("a"))
@@ -112,7 +133,9 @@ def test_a_crontab_that_has_moved_waits_for_its_next_time(beats):
     beats.client.put_json("app/.group/state/a", beats.state("a") | {"last_run_at": hours_ago(5).isoformat()})
     beats.start({"a": {"task": "work", "schedule": crontab(0, moved_to := hours_ago(3).hour)}})
     beats.until(lambda: (time := beats.jobs.get("app/a").next_time) and time.hour == moved_to)
-    assert (beats.sent(), beats.state("a")["total_run_count"]) == (["work"], 8)
+    # Only the old instance has sent a message.
+    assert beats.sent() == ["work"]
+    assert beats.state("a")["total_run_count"] == 8
 
 
 def nightly(hour):
@@ -128,6 +151,7 @@ def lead_briefly(beats, entries, **settings):
 
 @pytest.mark.parametrize("skips", [True, False])
 def test_a_crontab_that_moves_a_little_later_is_not_sent_twice_that_day(beats, endpoints, skips):
+    """The entry moves to 4 hours after its last run. That time is skipped, unless the setting turns skipping off."""
     sent_at = hours_ago(2).replace(minute=0, second=0, microsecond=0)
     beats.set_last_run("a", sent_at)
     lead_briefly(beats, nightly(sent_at.hour))
@@ -136,17 +160,26 @@ def test_a_crontab_that_moves_a_little_later_is_not_sent_twice_that_day(beats, e
     beats.until(lambda: (job := beats.jobs.get("app/a")) and job.next_time == moved_to + timedelta(days=skips))
     if skips:
         (entry,) = beats.until(lambda: beats.history("a"))
-        assert (entry.outcome, entry.scheduled, beats.jobs.get("app/a").attention) == ("missed", moved_to, None)
-        assert "missed" not in ask_raftkv(endpoints[0], "jobs", "list", beats.name)[1]  # it is not the last run
+        assert entry.outcome == "missed"
+        assert entry.scheduled == moved_to
+        assert beats.jobs.get("app/a").attention is None
+        # A skipped time is not shown as the entry's last run.
+        assert "missed" not in ask_raftkv(endpoints[0], "jobs", "list", beats.name)[1]
 
 
 class HourLater(crontab):
+    """A crontab with its own arithmetic, whose times the adapter cannot compute."""
+
     def remaining_estimate(self, last_run_at):
         return super().remaining_estimate(last_run_at - timedelta(hours=1)) + timedelta(hours=1)
 
 
 @pytest.mark.parametrize(("kind", "settings"), [(crontab, {"timezone": tzstr("AAA0BBB0")}), (HourLater, {})])
 def test_a_moved_crontab_waits_even_if_only_celery_knows_its_times(beats, kind, settings):
+    """The entry moves from 4 hours ahead to 4 hours ago. It is not sent, and its next time is tomorrow's.
+
+    The adapter can compute neither the times of a subclass nor those in a time zone without a name.
+    """
     beats.set_last_run("a", hours_ago(10))
     lead_briefly(beats, {"a": {"task": "work", "schedule": kind(0, hours_ago(-4).hour)}}, **settings)
     before = beats.state("a")
@@ -158,6 +191,7 @@ def test_a_moved_crontab_waits_even_if_only_celery_knows_its_times(beats, kind, 
 
 
 def test_the_history_has_the_times_of_the_zone_that_celery_uses(beats):
+    """The crontab's own clock is in Kolkata, while the application uses UTC. The recorded time is Celery's."""
     every_day = crontab(0, 9, nowfun=lambda: datetime.now(ZoneInfo("Asia/Kolkata")), app=Celery(set_as_current=False))
     last_run_at = hours_ago(24).astimezone(ZoneInfo("Asia/Kolkata"))
     expected = datetime.now(UTC) + every_day.remaining_estimate(last_run_at)
@@ -179,6 +213,7 @@ def test_a_schedule_that_varies_its_interval_is_sent(beats):
 
 
 def test_a_time_on_both_crontabs_is_owed(beats):
+    """The time 5 hours ago has not run, and is on the old and the new crontab, so it is sent after the change."""
     lead_briefly(beats, nightly(hour := hours_ago(5).hour))
     beats.client.put_json("app/.group/state/a", beats.state("a") | {"last_run_at": hours_ago(8).isoformat()})
     beats.start(nightly([hour, hours_ago(3).hour]))
@@ -187,9 +222,15 @@ def test_a_time_on_both_crontabs_is_owed(beats):
 
 @pytest.mark.parametrize("is_older", [True, False])
 def test_an_entry_that_comes_back_is_owed_only_if_an_older_instance_lacked_it(beats, is_older):
+    """An entry is overdue while an instance without that entry leads.
+
+    An instance that is older than the entry is merely outdated, so the time is sent later. A newer instance has removed
+    the entry on purpose, so the time is recorded as missed.
+    """
     night = hours_ago(5)
     lacking = beats.start({}) if is_older else None
-    beats.schedulers.clear()  # it would campaign at its first tick
+    # The older instance must not tick yet, because it would campaign.
+    beats.schedulers.clear()
     lead_briefly(beats, nightly(night.hour))
     beats.client.put_json("app/.group/state/a", beats.state("a") | {"last_run_at": hours_ago(8).isoformat()})
     beats.schedulers.append(lacking := lacking or beats.start({}))
@@ -197,7 +238,8 @@ def test_an_entry_that_comes_back_is_owed_only_if_an_older_instance_lacked_it(be
     lacking.close()
     beats.start(nightly(night.hour))
     (entry,) = beats.until(lambda: [run for run in beats.history("a") if run.outcome != "running"])
-    assert (entry.outcome, beats.sent()) == (("succeeded", ["work"]) if is_older else ("missed", []))
+    assert entry.outcome == ("succeeded" if is_older else "missed")
+    assert beats.sent() == (["work"] if is_older else [])
 
 
 def test_a_send_goes_through_the_hook_that_monitoring_uses(beats, monkeypatch):
@@ -211,11 +253,14 @@ def test_a_send_goes_through_the_hook_that_monitoring_uses(beats, monkeypatch):
     beats.set_last_run("a", hours_ago(2))
     beats.start({"a": HOURLY})
     beats.until(lambda: beats.history("a"))
-    assert (seen, beats.sent()) == (["a"], ["work"])
+    assert seen == ["a"]
+    assert beats.sent() == ["work"]
 
 
 @pytest.mark.parametrize("fault", ["refuses", "rejects", "is silent", "hangs in a send"])
 def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats, caplog, monkeypatch, fault):
+    """The leader's broker refuses the connection, rejects the message, or hangs. The leader resigns."""
+
     def broken(*_, **__):
         if fault == "rejects":
             raise OSError("disk full")
@@ -226,14 +271,16 @@ def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats,
     repaired = threading.Event()
     monkeypatch.setattr(adapter, "PROBE_AFTER_S", 0)
     first = beats.start({"a": HOURLY})
-    first._ttl_s = 1  # its lease stays long, so only a resignation explains a takeover
+    # The leader waits only 1 s for its broker. Its lease stays long, so only a resignation explains a takeover.
+    first._ttl_s = 1
     beats.until(lambda: beats.state("a") and beats.jobs.get("app/a"))
     beats.start({"a": HOURLY})
     beats.until(lambda: beats.jobs.get("app/a").standby)
     setattr(first.app, "connection_for_write" if fault == "is silent" else "send_task", broken)
     try:
         beats.set_last_run("a", hours_ago(2))
-        if fault in ("rejects", "hangs in a send"):  # that message is not repeated
+        # The broker may have received this message, so it is not repeated. The test makes the entry due again.
+        if fault in ("rejects", "hangs in a send"):
             beats.until(lambda: beats.history("a") and "resigns" in caplog.text)
             assert ("disk full" if fault == "rejects" else "may still arrive") in beats.history("a")[0].error
             beats.set_last_run("a", hours_ago(2))
@@ -244,13 +291,15 @@ def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats,
 
 
 def test_a_crontab_is_read_in_the_applications_time_zone(beats):
+    """It is 09:10 in Tokyo. Of two entries for 09:00, only the one that last ran yesterday is due."""
     now = datetime(2030, 6, 1, 9, 10, tzinfo=ZoneInfo("Asia/Tokyo"))
     for name, last in {"done": now - timedelta(minutes=10), "due": now - timedelta(days=1)}.items():
         beats.set_last_run(name, last.astimezone(UTC))
     entries = {name: {"task": name, "schedule": crontab(0, 9, nowfun=lambda: now)} for name in ("done", "due")}
     beats.start(entries, timezone="Asia/Tokyo")
     beats.until(lambda: beats.history("due"))
-    assert (beats.sent(), beats.state("due")["last_run_at"]) == (["due"], "2030-06-01T00:10:00+00:00")
+    assert beats.sent() == ["due"]
+    assert beats.state("due")["last_run_at"] == "2030-06-01T00:10:00+00:00"
 
 
 def test_pause_run_and_resume(beats):
@@ -258,16 +307,20 @@ def test_pause_run_and_resume(beats):
     beats.until(lambda: beats.state("a") and beats.jobs.get("app/a"))
     beats.jobs.pause("app/a")
     beats.set_last_run("a", hours_ago(2))
+    # The leader claims the overdue time, but sends nothing during the pause.
     beats.until(lambda: "claim" in beats.state("a"))
     beats.jobs.run_now("app/a")
     assert [run.manual for run in beats.until(lambda: beats.history("a"))] == [True]
     beats.jobs.resume("app/a")
     beats.set_last_run("a", hours_ago(2))
     beats.until(lambda: len(beats.history("a")) == 2)
+    # One message is the requested run, and the other is the run after the pause.
     assert beats.sent() == ["work", "work"]
 
 
 def test_bad_entries_stop_no_other(beats):
+    """One entry's schedule raises, one's argument raises "disk full", and one's state is damaged. "well" is sent."""
+
     class Broken(schedule):
         def is_due(self, last_run_at):
             raise ValueError("never")
@@ -280,6 +333,7 @@ def test_bad_entries_stop_no_other(beats):
     beats.until(lambda: beats.history("well") and beats.history("unsendable") and beats.state("damaged"))
     assert "disk full" in beats.jobs.get("app/unsendable").attention
     assert beats.sent() == ["work"]
+    # Celery's built-in entry, which `result_expires` enables, is scheduled too.
     beats.until(lambda: beats.state("celery.backend_cleanup"))
 
 

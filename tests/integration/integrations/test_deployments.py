@@ -1,4 +1,10 @@
-"""Rolling deployments of real hosts under load. Files and Valkey's queue are the ledger of what was done.
+"""Twenty rolling deployments of a shop under load lose no work and repeat none.
+
+The shop, `deployed_shop.py`, runs in real programs, and appends each piece of work to a *ledger* file. In gunicorn,
+APScheduler books a "tick" every 0.5 s, runs an "export" that books its beginning and its end, and books a "mail" for
+each request. uvicorn books a "payment" behind the idempotency middleware, and returns a random receipt. `raftkv cron`
+books its scheduled times in "cron". Celery beat sends messages to Valkey, each numbered with its entry's run count.
+Version 1 has only the Celery entry "report", and version 2 also has "new" and "paused".
 
 The schedulers' leases are long, so each handover is a resignation.
 """
@@ -47,10 +53,13 @@ def post(port, order):
 
 
 def steps(times, step_s):
+    """Convert scheduled times into sorted step numbers. A complete series without repetitions is 0, 1, 2 and so on."""
     return sorted(round((each - min(times)) / step_s) for each in times)
 
 
 class Shop:
+    """The shop's processes, and the customers that use them."""
+
     def __init__(self, folder, client, broker_port):
         self.folder, self.jobs = folder, Jobs(client)
         self.broker = valkey.Valkey("127.0.0.1", broker_port)
@@ -84,10 +93,12 @@ class Shop:
         return path.read_text().splitlines() if path.exists() else []
 
     def sent(self, task):
+        """Return the sorted numbers of a Celery task's messages in the broker."""
         headers = (json.loads(message)["headers"] for message in self.broker.lrange("celery", 0, -1))
         return sorted(json.loads(each["argsrepr"])[0] for each in headers if each["task"] == task)
 
     def has_joined(self, name, process):
+        """Return whether the process leads the job or stands by for it."""
         job = self.jobs.get(name)
         return job and any(each and each.endswith(f":{process.pid}") for each in (job.runner, *job.standby))
 
@@ -116,7 +127,8 @@ class Shop:
             process.terminate()
         for process in processes:
             process.join(60)
-            assert process.exitcode in (0, -signal.SIGTERM)  # uvicorn raises the signal again
+            # After its cleanup, uvicorn raises the signal again.
+            assert process.exitcode in (0, -signal.SIGTERM)
 
     def order_mails(self):
         """Return the orders that were accepted."""
@@ -169,6 +181,7 @@ def test_twenty_deployments_lose_and_repeat_nothing(tmp_path):
 
         assert sorted(shop.ledger("payment")) == sorted(paid)
         assert set(collections.Counter(shop.ledger("mail")).values()) == {1}
+        # No two exports have overlapped, and none was cut short.
         assert shop.ledger("export") == ["begins", "ends"] * (len(shop.ledger("export")) // 2)
         counted = {
             "ticks": steps([float(each) for each in shop.ledger("tick")], 0.5),
@@ -181,4 +194,5 @@ def test_twenty_deployments_lose_and_repeat_nothing(tmp_path):
         assert shop.sent("paused") == sent_before_pause
         sizes = {name: len(each) for name, each in (counted | {"mails": accepted, "payments": paid}).items()}
         print(sizes)
+        # Each kind of work has really taken place.
         assert min(sizes.values()) >= DEPLOYMENTS // 4, sizes

@@ -1,4 +1,9 @@
-"""`raftkv.integrations.etcd3` behaves as programs for python-etcd3 expect, on raftkv and on etcd."""
+"""`raftkv.integrations.etcd3` behaves as programs for python-etcd3 expect, on one real node of raftkv or etcd.
+
+The fixture `etcd` is the adapter's client, and `etcd.sdk` is the raftkv client inside it. `own_port()` is a port on
+which nothing listens. Three proxies stand in front of the node: `Overheard` notes when a request with given bytes
+passes, `AnswerLost` drops the answer to such a request, and `Gate` forwards nothing until an event is set.
+"""
 
 import asyncio
 import contextlib
@@ -36,6 +41,7 @@ def endpoint(request, tmp_path_factory):
 
 @pytest.fixture
 def etcd(endpoint):
+    """Yield a client of the adapter, after deleting all keys."""
     host, port = endpoint.split(":")
     with etcd3.client(host=host, port=int(port)) as client:
         client.sdk.delete("", prefix=True)
@@ -44,6 +50,7 @@ def etcd(endpoint):
 
 @contextlib.contextmanager
 def refused(code):
+    """Expect a gRPC error with this status code, and with details that survive pickling."""
     with pytest.raises(grpc.RpcError) as caught:
         yield
     assert caught.value.code().name == code
@@ -51,23 +58,33 @@ def refused(code):
 
 
 def values(pairs):
+    """Join the values of a range's (value, metadata) pairs."""
     return b"".join(value for value, _ in pairs)
 
 
 def test_single_keys(etcd):
     assert etcd.get("k") == (None, None)
     first = etcd.put("k", "ä", prev_kv=True)
-    assert (first.prev_kv.value, first.HasField("prev_kv")) == (b"", False)
+    assert first.prev_kv.value == b""
+    assert first.HasField("prev_kv") is False
     second = etcd.put(b"k", b"2", prev_kv=True)
-    assert (second.prev_kv.value, second.HasField("prev_kv")) == ("ä".encode(), True)
+    assert second.prev_kv.value == "ä".encode()
+    assert second.HasField("prev_kv") is True
     value, meta = etcd.get("k", serializable=True)
-    assert (value, meta.key, meta.version, meta.lease_id) == (b"2", b"k", 2, 0)
-    assert (meta.create_revision, meta.mod_revision) == (first.header.revision, second.header.revision)
+    assert value == b"2"
+    assert meta.key == b"k"
+    assert meta.version == 2
+    assert meta.lease_id == 0
+    assert meta.create_revision == first.header.revision
+    assert meta.mod_revision == second.header.revision
     assert meta.response_header.revision == second.header.revision
-    assert [etcd.replace("k", "2", "3"), etcd.replace("k", "2", "4")] == [True, False]
-    assert [etcd.put_if_not_exists("k", "5"), etcd.put_if_not_exists("new", "6")] == [False, True]
+    assert etcd.replace("k", "2", "3") is True
+    assert etcd.replace("k", "2", "4") is False
+    assert etcd.put_if_not_exists("k", "5") is False
+    assert etcd.put_if_not_exists("new", "6") is True
     assert etcd.delete("k", prev_kv=True, return_response=True).prev_kvs[0].value == b"3"
-    assert [etcd.delete("new"), etcd.delete("new")] == [True, False]
+    assert etcd.delete("new") is True
+    assert etcd.delete("new") is False
 
 
 def test_ranges(etcd):
@@ -79,7 +96,9 @@ def test_ranges(etcd):
     assert values(etcd.get_all(sort_order="ascend", sort_target="value")) == b"!xyz"
     assert next(etcd.get_all(keys_only=True))[0] == b""
     response = etcd.get_prefix_response("a/", limit=1)
-    assert (response.count, response.more, response.kvs[0].key) == (3, True, b"a/1")
+    assert response.count == 3
+    assert response.more is True
+    assert response.kvs[0].key == b"a/1"
     with pytest.raises(ValueError, match="prefix"):
         etcd.delete_prefix("")
     assert etcd.delete_prefix("a/").deleted == 3
@@ -88,7 +107,8 @@ def test_ranges(etcd):
 
 
 def test_transactions(etcd):
-    t, revision = etcd.transactions, etcd.put("a", "1").header.revision
+    t = etcd.transactions
+    revision = etcd.put("a", "1").header.revision
     etcd.put("b", "2")
     true = [t.value("a") == "1", t.version("a") == "1", t.create("a") < revision + 1, t.mod("a", "c") > revision - 1]
     for false in (t.value("a") != "1", t.version("a") > 1, t.create("a") < revision, t.value("a", "c") == "1"):
@@ -97,7 +117,9 @@ def test_transactions(etcd):
     succeeded, (read, put, deleted, inner) = etcd.transaction(
         compare=true, success=[t.get("a", "c"), t.put("a", "3", prev_kv=True), t.delete("b", prev_kv=True), nested]
     )
-    assert (succeeded, values(read), put.response_put.prev_kv.value) == (True, b"12", b"1")
+    assert succeeded is True
+    assert values(read) == b"12"
+    assert put.response_put.prev_kv.value == b"1"
     assert deleted.WhichOneof("response") == "response_delete_range"
     assert deleted.response_delete_range.prev_kvs[0].key == b"b"
     assert not inner.response_txn.succeeded
@@ -134,6 +156,7 @@ def test_a_node_that_is_down():
         with pytest.raises(exceptions.ConnectionFailedError) as caught:
             etcd.put("k", "v")
         assert isinstance(caught.value.__cause__, raftkv.Unavailable)
+        # The error of a watch is an instance of both classes.
         for kind in (exceptions.WatchTimedOut, exceptions.ConnectionFailedError):
             with pytest.raises(kind):
                 etcd.watch("k")
@@ -151,21 +174,28 @@ def test_a_node_that_is_down():
     ],
 )
 def test_hosts(host, port, expected):
-    assert etcd3.client(host, port).sdk.endpoints == tuple(expected.split())  # nothing connects before a call
+    # The client connects only at its first call, so these addresses are never used.
+    assert etcd3.client(host, port).sdk.endpoints == tuple(expected.split())
 
 
 def test_leases(etcd, endpoint):
     with etcd3.client(endpoint) as owner:
         lease = owner.lease(600)
         owner.put("k", "v", lease=lease)
-        assert (lease.ttl, lease.granted_ttl, lease.keys) == (600, 600, [b"k"])
+        assert lease.ttl == 600
+        assert lease.granted_ttl == 600
+        assert lease.keys == [b"k"]
         assert 0 < lease.remaining_ttl <= 600
         with ThreadPoolExecutor(4) as threads:
             assert [answer.TTL for (answer,) in threads.map(lambda _: lease.refresh(), range(4))] == [600] * 4
-    assert etcd.get("k")[1].lease_id == lease.id  # it outlives its client
+    # The lease outlives the client that has granted it.
+    assert etcd.get("k")[1].lease_id == lease.id
     lease = etcd3.Lease(lease.id, lease.ttl, etcd)
     lease.revoke()
-    assert (etcd.get("k")[0], lease.refresh()[0].TTL, lease.remaining_ttl, lease.keys) == (None, 0, -1, [])
+    assert etcd.get("k")[0] is None
+    assert lease.refresh()[0].TTL == 0
+    assert lease.remaining_ttl == -1
+    assert lease.keys == []
 
 
 def test_watch_iterators(etcd):
@@ -174,10 +204,17 @@ def test_watch_iterators(etcd):
     etcd.put("x", "outside")
     etcd.delete("w/1")
     put, deleted = next(events), next(events)
-    assert (type(put), put.key, put.value, put.mod_revision, put.prev_value) == (PutEvent, b"w/1", b"v", revision, b"")
-    assert (type(deleted), deleted.value, deleted.prev_value) == (DeleteEvent, b"", b"v")
+    assert type(put) is PutEvent
+    assert put.key == b"w/1"
+    assert put.value == b"v"
+    assert put.mod_revision == revision
+    assert put.prev_value == b""
+    assert type(deleted) is DeleteEvent
+    assert deleted.value == b""
+    assert deleted.prev_value == b"v"
     threading.Timer(0.05, cancel).start()
     assert list(events) == []
+    # The filter 0 leaves out puts.
     assert type(etcd.watch_once("w/1", start_revision=revision, filters=[0])) is DeleteEvent
     assert etcd.watch_prefix_once_response("w/", start_revision=revision).header.revision >= revision
     with pytest.raises(exceptions.WatchTimedOut):
@@ -205,7 +242,11 @@ def test_callbacks_may_fail_use_the_client_and_cancel_their_watch(etcd, caplog):
 
 @pytest.mark.parametrize("backlog_max", [2, 1024])
 def test_callbacks_of_all_watches_run_in_one_thread_in_the_order_of_revisions(raftkv_cluster, monkeypatch, backlog_max):
-    """The first watch starts in the past, the second gets its events late, and the last one gets none."""
+    """Four watches have one callback, which must see all their events in the order of the revisions.
+
+    The first watch starts in the past, the second gets its events late, and the last gets none. `BACKLOG_MAX` limits
+    the events that wait for the callback.
+    """
 
     async def batches(watch, prompt=raftkv.Watch.batches):
         async for batch in prompt(watch):
@@ -214,7 +255,9 @@ def test_callbacks_of_all_watches_run_in_one_thread_in_the_order_of_revisions(ra
 
     monkeypatch.setattr(raftkv.Watch, "batches", batches)
     monkeypatch.setattr(_callbacks, "BACKLOG_MAX", backlog_max)
-    monkeypatch.setattr(_callbacks, "HOLD_S", 10 * TIMEOUT_S)  # only the nodes' answers let an event pass
+    # An event waits for the other watches for at most `HOLD_S`. With a long limit, only the nodes' progress reports let
+    # it pass.
+    monkeypatch.setattr(_callbacks, "HOLD_S", 10 * TIMEOUT_S)
     calls, prefix = queue.Queue(), f"order-{backlog_max}/"
 
     def callback(response):
@@ -228,13 +271,19 @@ def test_callbacks_of_all_watches_run_in_one_thread_in_the_order_of_revisions(ra
         for number in (1, 2, "quiet"):
             etcd.add_watch_callback(f"{prefix}{number}", callback)
         written = list(threads.map(lambda n: etcd.put(f"{prefix}{n % 4}", "v").header.revision, range(400)))
+        # Nobody watches the key that ends in 3.
         expected = [old, *sorted(revision for n, revision in enumerate(written) if n % 4 != 3)]
         revisions, idents = zip(*(calls.get(timeout=TIMEOUT_S) for _ in expected), strict=True)
-    assert (list(revisions), len(set(idents))) == (expected, 1)
+    assert list(revisions) == expected
+    assert len(set(idents)) == 1
 
 
 @pytest.mark.parametrize("asked_max", [0, 64])
 def test_a_quiet_watch_neither_stops_the_others_nor_hears_of_them(etcd, monkeypatch, asked_max):
+    """Events for "k" reach the callback although another watch is silent, and progress reports never reach it.
+
+    The adapter asks the node for the progress of silent watches only if there are at most `asked_max` watches.
+    """
     monkeypatch.setattr(_callbacks, "ASKED_WATCHES_MAX", asked_max)
     monkeypatch.setattr(_callbacks, "HOLD_S", 10 * TIMEOUT_S)
     responses = queue.Queue()
@@ -284,9 +333,19 @@ def test_a_lock_is_stored_as_python_etcd3_stores_it(etcd):
         mine.refresh()
     assert mine.acquire(0)
     value, meta = etcd.get("/locks/job")
-    assert (value, len(value), meta.lease_id, mine.refresh()[0].TTL) == (mine.uuid, 16, mine.lease.id, 600)
-    assert not any([mine.acquire(0), other.acquire(0.05), other.is_acquired(), other.release()])
-    assert [mine.is_acquired(), mine.release(), mine.release(), mine.is_acquired()] == [True, True, False, False]
+    assert value == mine.uuid
+    assert len(value) == 16
+    assert meta.lease_id == mine.lease.id
+    assert mine.refresh()[0].TTL == 600
+    # The lock is not reentrant, and another object can neither acquire nor release it.
+    assert not mine.acquire(0)
+    assert not other.acquire(0.05)
+    assert not other.is_acquired()
+    assert not other.release()
+    assert mine.is_acquired() is True
+    assert mine.release() is True
+    assert mine.release() is False
+    assert mine.is_acquired() is False
 
 
 def test_a_with_block_waits_for_the_lock(etcd, endpoint):
@@ -306,8 +365,10 @@ def test_a_with_block_waits_for_the_lock(etcd, endpoint):
 
 @pytest.mark.parametrize("step", ["acquire", "release"])
 def test_a_lock_survives_a_lost_response(etcd, endpoint, step):
+    """The answer to the lock's request is lost. The retry on the second endpoint finds it done, and succeeds."""
     lock = etcd.lock("job", ttl=600)
-    assert step == "acquire" or lock.acquire()
+    if step == "release":
+        assert lock.acquire()
     with (
         AnswerLost(endpoint, lock.uuid, closed=True) as first,
         Gate(endpoint, first.happened) as second,
@@ -321,20 +382,24 @@ def test_a_lock_survives_a_lost_response(etcd, endpoint, step):
 def test_members_and_maintenance(etcd, endpoint):
     (member,) = etcd.members
     status = etcd.status()
-    assert (status.leader.id, member.client_urls) == (member.id, [f"http://{endpoint}"])
+    assert status.leader.id == member.id
+    assert member.client_urls == [f"http://{endpoint}"]
     assert min(status.raft_index, status.raft_term) > 0
     before = etcd.hash()
     etcd.put("k", "in the snapshot")
     assert etcd.hash() != before
     etcd.defragment()
     etcd.snapshot(file := io.BytesIO())
-    assert len(file.getvalue()) > 32  # the SDK has verified the checksum
+    # The file is more than the checksum of 32 bytes, which the SDK has verified.
+    assert len(file.getvalue()) > 32
 
 
 def test_alarms(etcd):
     (member,) = etcd.members
+    # The second alarm is for a member ID that does not exist.
     (own,), (foreign,) = etcd.create_alarm(member.id), etcd.create_alarm(7)
-    assert (own.alarm_type, own.member_id) == (etcdrpc.NOSPACE, member.id)
+    assert own.alarm_type == etcdrpc.NOSPACE
+    assert own.member_id == member.id
     assert list(member.active_alarms) == [own]
     with refused("RESOURCE_EXHAUSTED"):
         etcd.put("k", "v")
@@ -349,7 +414,8 @@ def test_a_dropped_client_is_closed_once_its_watches_have_ended(etcd, endpoint):
     del dropped
     gc.collect()
     etcd.put("k", "v")
-    assert (next(events).value, state.current) == (b"v", raftkv.ConnectionState.CONNECTED)
+    assert next(events).value == b"v"
+    assert state.current == raftkv.ConnectionState.CONNECTED
     cancel()
     del events
     until(lambda: gc.collect() >= 0 and state.current is raftkv.ConnectionState.LOST)
@@ -372,6 +438,7 @@ def test_tls_and_login_by_variables_and_by_arguments(kind, tmp_path, monkeypatch
         files = [variables[f"RAFTKV_{name}"] for name in ("CACERT", "KEY", "CERT")]
         for client in (etcd3.client(), etcd3.client(cluster.endpoints, None, *files, user="web", password=PASSWORD)):
             with client, client.lock("job") as lock, refused("PERMISSION_DENIED"):
+                # The default TTL of a lock is 60 s.
                 assert lock.refresh()[0].TTL == 60
                 client.put("elsewhere", "v")
         with etcd3.client(user="web", password="wrong") as client, refused("INVALID_ARGUMENT"):
@@ -389,4 +456,5 @@ etcd.put("k", "1")
 next(events)
 """
     ended = subprocess.run([sys.executable, "-c", program, endpoint], capture_output=True, text=True, timeout=100)
-    assert (ended.returncode, ended.stderr) == (0, "")
+    assert ended.returncode == 0
+    assert ended.stderr == ""

@@ -1,4 +1,7 @@
-"""The adapter takes the name `etcd3` when it is told to. Each case needs a new interpreter."""
+"""`install_as_etcd3()` makes `import etcd3` give the adapter instead of python-etcd3.
+
+Each case runs in a new interpreter, and passes if that prints no error.
+"""
 
 import subprocess
 import sys
@@ -7,6 +10,7 @@ import pytest
 
 ADAPTER = "import importlib.util, pickle, pkgutil, sys\nfrom raftkv.integrations import etcd3 as adapter\n"
 CALL = "adapter.install_as_etcd3()\n"
+# This code uses `etcd3` as libraries do, and asserts that every way of reaching it leads to the adapter.
 LIBRARY = """
 import etcd3.etcdrpc.kv_pb2
 from etcd3.client import Etcd3Client
@@ -31,6 +35,7 @@ assert etcd3.client is Etcd3Client
 
 
 def run(code, folder):
+    """Import the adapter and run `code` in `folder`, from which modules can be imported. Return the error output."""
     return subprocess.run([sys.executable, "-c", ADAPTER + code], cwd=folder, capture_output=True, text=True).stderr
 
 
@@ -54,6 +59,7 @@ def test_a_file_named_etcd3_may_make_the_call(tmp_path):
 
 @pytest.mark.parametrize("first", ["client import Etcd3Client", "events import PutEvent"])
 def test_a_plain_alias(first, tmp_path):
+    """Assigning the adapter to `sys.modules["etcd3"]` works too, whichever submodule is imported first."""
     module, _, name = first.split()
     check = f"assert {name} is sys.modules[adapter.__name__ + '.{module}'].{name}\n"
     assert run(f"sys.modules['etcd3'] = adapter\nfrom etcd3.{first}\n{check}{LIBRARY}", tmp_path) == ""
@@ -64,5 +70,6 @@ def test_importing_the_adapter_leaves_the_name_alone(with_another):
 
 
 def test_the_call_comes_too_late(with_another):
+    """If another `etcd3` is already imported, the call raises, and leaves that library usable."""
     code = f"import etcd3\ntry: {CALL}finally: from etcd3.events import OTHER"
     assert run(code, with_another).endswith("call install_as_etcd3() before anything imports etcd3\n")

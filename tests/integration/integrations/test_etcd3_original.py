@@ -1,4 +1,9 @@
-"""The same programs on python-etcd3 itself and on the adapter. They may differ only where the manual says so."""
+"""The same programs on python-etcd3 itself and on the adapter. They may differ only where the manual says so.
+
+`installed("etcd3")` is a virtual environment with the original library. `with_python_etcd3.py` makes many named calls,
+the *probes*, and prints each one's result. It also reports each public name that the library has.
+`with_etcd3_libraries.py` uses APScheduler's job store and tooz, which import `etcd3`.
+"""
 
 import json
 import subprocess
@@ -41,6 +46,7 @@ DIFFERENCES = {
 }
 ON_RAFTKV = {"alarm for all members": ("`active_alarms`", "[Alarm(alarm_type=1, member_id=0)]")}
 ON_ETCD = {"disarm all": ("| `disarm_alarm()` ", "[Alarm(alarm_type=1, member_id=7)]")}
+# These public names of the original do not exist in the adapter.
 ABSENT = {
     *("channel", "kvstub", "clusterstub", "leasestub", "maintenancestub", "watcher", "uses_secure_channel"),
     *("metadata", "call_credentials", "EtcdTokenCallCredentials", "Watch", "Watcher", "new_event"),
@@ -64,13 +70,16 @@ def run(program, library, kind, folder):
 @pytest.mark.parametrize("kind", ALL_KINDS)
 def test_only_the_listed_differences(kind, tmp_path):
     theirs, ours = (run("with_python_etcd3.py", library, kind, tmp_path) for library in ("original", "adapter"))
-    if kind == "etcd":  # 3.4.23 cannot be asked for progress, so the order holds only while the machine keeps up
+    # etcd 3.4.23 cannot be asked for a watch's progress, so the order holds there only while the machine keeps up.
+    if kind == "etcd":
         ours["callbacks of three watches"] = theirs["callbacks of three watches"]
     allowed = DIFFERENCES | (ON_RAFTKV if kind == "raftkv" else ON_ETCD)
     differences = {name: ours[name] for name in theirs if name in ours and ours[name] != theirs[name]}
     assert differences == {name: result for name, (_, result) in allowed.items()}
+    # Each result that only the original has belongs to a name in `ABSENT`.
     absent = [ABSENT.intersection(name.split(".")) or {name} for name in theirs.keys() - ours.keys()]
     assert set().union(*absent) == ABSENT
+    # The manual mentions each difference.
     manual = (ROOT / "docs/build/etcd3.md").read_text().partition("## Differences")[2]
     details = (ROOT / "docs/internals/integrations.md").read_text()
     manual += details.partition("## Differences from python-etcd3")[2].partition("\n## ")[0]
@@ -79,6 +88,12 @@ def test_only_the_listed_differences(kind, tmp_path):
 
 
 def test_libraries_that_import_etcd3(tmp_path):
+    """Both libraries get the same recorded results from the original and from the adapter.
+
+    Each list begins with the module that has served as the client. APScheduler's results are the errors for a duplicate
+    and a missing job, and the outcomes of changing and running jobs. tooz's results are those of its locks and its
+    groups.
+    """
     for library, module in (("original", "etcd3.client"), ("adapter", "raftkv.integrations.etcd3.client")):
         assert run("with_etcd3_libraries.py", library, "raftkv", tmp_path) == {
             "apscheduler": [module, "ConflictingIdError", "JobLookupError", [["changed"]], "now", None],
@@ -108,6 +123,10 @@ def test_old_and_new_programs_exclude_each_other_under_their_own_prefix(raftkv_c
     monkeypatch.setattr(etcd3.Lock, "lock_prefix", "/shop/locks/")
     with etcd3.client(raftkv_cluster.endpoints) as etcd:
         lock = etcd.lock("job", ttl=600)
-        steps = [lock.acquire(0), old_acquires(), lock.release(), old_acquires(), lock.acquire(0)]
-        assert steps == [True, False, True, True, False]
+        assert lock.acquire(0) is True
+        assert not old_acquires()
+        assert lock.release() is True
+        # The old program exits without releasing its lock.
+        assert old_acquires()
+        assert lock.acquire(0) is False
         assert etcd.delete("/shop/locks/job")

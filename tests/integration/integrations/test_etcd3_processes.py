@@ -1,4 +1,8 @@
-"""Programs for python-etcd3 in several processes: failover, and a rolling switch from that library."""
+"""Programs for python-etcd3 in several processes: failover, and a rolling switch from that library.
+
+All clusters have three real nodes. `etcd.sdk` is the raftkv client inside the adapter's client. It discovers the other
+members in the background, which the tests await with `len(etcd.sdk.endpoints) == 3`.
+"""
 
 import contextlib
 import json
@@ -27,6 +31,7 @@ etcd.get("count")
 until(lambda: len(etcd.sdk.endpoints) == 3)
 witness = open(sys.argv[2], "w")  # the kernel's lock on it fails if two processes hold the cluster's
 """
+# The holder keeps the lock "job" until it is killed.
 HOLDER = """
 with etcd.lock("job", ttl=10) as lock:
     fcntl.flock(witness, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -35,6 +40,8 @@ with etcd.lock("job", ttl=10) as lock:
         time.sleep(0.5)
 """
 TURNS = 15
+# A worker increments "count" `TURNS` times under that lock. It prints the values that its iterator and its callback
+# have seen.
 WORKER = f"""
 called = []
 etcd.add_watch_callback("count", lambda response: called.extend(int(event.value) for event in response.events))
@@ -68,6 +75,7 @@ print(json.dumps([iterated, called]))
 
 @contextlib.contextmanager
 def program(code, *arguments):
+    """Run Python code in a process during the block, which begins once the process has printed "ready"."""
     command = [sys.executable, "-c", code, *map(str, arguments)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT) as process:
         try:
@@ -79,7 +87,10 @@ def program(code, *arguments):
 
 @pytest.mark.parametrize("kind", ALL_KINDS)
 def test_the_holder_and_the_leader_are_killed(kind, tmp_path):
-    """Each program knows only the first leader's address. A second leader dies while they take turns."""
+    """Three workers wait for a lock whose holder dies together with the leader. Each sees every increment once.
+
+    Each program is given only the first leader's address. A second leader dies while the workers take turns.
+    """
     with (
         running_cluster(kind, tmp_path / "cluster") as cluster,
         etcd3.client(cluster.endpoints, timeout=60) as etcd,
@@ -90,9 +101,11 @@ def test_the_holder_and_the_leader_are_killed(kind, tmp_path):
         holder = stack.enter_context(program(CONNECT + HOLDER, *arguments))
         workers = [stack.enter_context(program(CONNECT + WORKER, *arguments)) for _ in range(3)]
         lease = etcd.get("/locks/job")[1].lease_id
-        with pytest.raises(etcd3.exceptions.WatchTimedOut):  # refreshes keep the lock for longer than its TTL
+        # The holder's refreshes keep the lock for longer than its TTL of 10 s.
+        with pytest.raises(etcd3.exceptions.WatchTimedOut):
             etcd.watch_once("/locks/job", timeout=12)
-        assert (etcd.get("count")[0], etcd.get("/locks/job")[1].lease_id) == (b"0", lease)
+        assert etcd.get("count")[0] == b"0"
+        assert etcd.get("/locks/job")[1].lease_id == lease
 
         cluster.kill(leader := cluster.leader())
         holder.kill()
@@ -122,8 +135,15 @@ def test_old_and_new_programs_exclude_each_other(raftkv_cluster):
 
     with etcd3.client(raftkv_cluster.endpoints) as etcd, program(OLD_PROGRAM, raftkv_cluster.endpoints[0]) as process:
         lock = etcd.lock("job", ttl=600)
-        assert [old("acquire"), lock.acquire(0), lock.release(), old("release")] == ["True", False, False, "True"]
-        assert [lock.acquire(0), old("acquire"), old("release"), lock.release()] == [True, "False", "False", True]
+        assert old("acquire") == "True"
+        assert lock.acquire(0) is False
+        assert lock.release() is False
+        assert old("release") == "True"
+
+        assert lock.acquire(0) is True
+        assert old("acquire") == "False"
+        assert old("release") == "False"
+        assert lock.release() is True
 
 
 def test_members_come_and_go(tmp_path):
@@ -156,4 +176,5 @@ def test_status_does_not_wait_for_a_frozen_member(raftkv_cluster, hosts):
         raftkv_cluster.pause("n2")
         failures = etcd.sdk.stats().failures
         assert all(etcd.status().raft_term for _ in range(3))
-        assert etcd.sdk.stats().failures == failures  # no call has waited until the connection was given up
+        # A call that had waited until the frozen member's connection was given up would count as a failure.
+        assert etcd.sdk.stats().failures == failures

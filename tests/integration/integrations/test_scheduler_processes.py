@@ -1,4 +1,11 @@
-"""Celery beat and APScheduler in several processes, which are killed and frozen, as is their cluster."""
+"""Celery beat and APScheduler in several processes, which are killed and frozen, as is their real cluster.
+
+The processes run `scheduled_work.py`, whose job "tick" fires a few times a second, with a lease of `TTL` seconds, by
+default 3. Each firing appends a line to the file `notes`, which identifies it by its scheduled time in APScheduler and
+by its run count in Celery. A process stops itself with SIGSTOP just before or after it claims a firing if it finds the
+file `freeze-<step>-<pid>`. As a job's function, `note` appends a line to a file, and `wait_for` waits until a file
+exists. `host` is the scheduler library under test.
+"""
 
 import json
 import re
@@ -28,8 +35,11 @@ CELERY = (sys.executable, "-m", "celery", "-A", scheduled_work.__name__)
 WORKER = ("worker", "--pool=solo", "--without-mingle", "--without-gossip", "--without-heartbeat")
 
 
-class Site:
-    """Processes in one folder. For APScheduler, they take turns in using each class of scheduler."""
+class SchedulerProcesses:
+    """The processes of one application, which share a folder and a log.
+
+    For APScheduler, the processes take turns in using each class of scheduler.
+    """
 
     def __init__(self, host, folder, client, **variables):
         self.host, self.folder, self.jobs = host, folder, Jobs(client)
@@ -61,6 +71,7 @@ class Site:
         return process
 
     def start(self):
+        """Start a scheduler, and wait until it has joined the election."""
         if self.host == "celery":
             process = self.run(*CELERY, "beat", "-S", "raftkv", "-l", "info")
         else:
@@ -69,6 +80,7 @@ class Site:
         return process
 
     def candidates(self):
+        """Return the pids of the schedulers in the election, the leader first."""
         job = self.jobs.get(self.name)
         return [int(name.rpartition(":")[2]) for name in (job.runner, *job.standby) if name] if job else []
 
@@ -76,11 +88,13 @@ class Site:
         return self.processes[until(self.candidates)[0]]
 
     def firings(self):
-        """The scheduler's pid, and what identifies the firing."""
+        """Return the scheduler's pid and the identity of each firing so far."""
         found = notes(self.folder / "notes")
         return [tuple(json.loads(text)) for _, text in found] if self.host == "celery" else found
 
     def goes_on(self, *, without=None):
+        """Wait for three more firings, not counting those of the process `without`."""
+
         def count():
             return sum(without is None or pid != without.pid for pid, _ in self.firings())
 
@@ -88,8 +102,11 @@ class Site:
         until(lambda: count() >= before + 3, "more firings")
 
     def freeze_active(self, step):
+        """Make the leader stop itself "before" or "after" its next claim, and return that process."""
+
         def frozen():
-            (self.folder / f"freeze-{step}-{self.active().pid}").touch()  # again, in case of a failover
+            # The request is renewed at each poll, because the leader may have changed.
+            (self.folder / f"freeze-{step}-{self.active().pid}").touch()
             alive = (process for process in self.processes.values() if process.poll() is None)
             return next((each for each in alive if psutil.Process(each.pid).status() == psutil.STATUS_STOPPED), None)
 
@@ -106,55 +123,60 @@ def test_nothing_fires_twice_whatever_fails(host, kind, tmp_path):
     with (
         running_cluster(kind, tmp_path / "cluster") as cluster,
         Client(cluster.endpoints, timeout=60) as client,
-        Site(host, tmp_path, client) as site,
+        SchedulerProcesses(host, tmp_path, client) as app,
     ):
         if host == "celery":
-            site.run(*CELERY, *WORKER)
-        schedulers = [site.start() for _ in range(3)]
-        site.goes_on()
+            app.run(*CELERY, *WORKER)
+        schedulers = [app.start() for _ in range(3)]
+        app.goes_on()
 
-        killed, node = site.active(), cluster.leader()
+        # The leading scheduler and the leading node are killed together.
+        killed, node = app.active(), cluster.leader()
         killed.kill()
         cluster.kill(node)
         killed.wait()
-        site.goes_on(without=killed)
+        app.goes_on(without=killed)
         cluster.restart(node)
-        schedulers[schedulers.index(killed)] = site.start()
+        schedulers[schedulers.index(killed)] = app.start()
 
+        # The leading scheduler freezes around a claim, and wakes after another one has taken over.
         for step in ("before", "after"):
-            frozen = site.freeze_active(step)
-            until(lambda frozen=frozen: frozen.pid not in site.candidates(), "the end of its lease")
-            site.goes_on(without=frozen)
+            frozen = app.freeze_active(step)
+            until(lambda frozen=frozen: frozen.pid not in app.candidates(), "the end of its lease")
+            app.goes_on(without=frozen)
             frozen.send_signal(signal.SIGCONT)
-            until(lambda frozen=frozen: frozen.pid in site.candidates(), "its return as a standby")
+            until(lambda frozen=frozen: frozen.pid in app.candidates(), "its return as a standby")
 
+        # The leading node freezes.
         node = cluster.local.wait_leader(timeout_s=60)
         cluster.local.pause(node)
-        site.goes_on()
-        site.goes_on()
+        app.goes_on()
+        app.goes_on()
         cluster.local.resume(node)
 
+        # The whole cluster is down for 7 s.
         for node in cluster.endpoints:
             cluster.kill(node)
         with Client(cluster.endpoints, timeout=7) as probe, pytest.raises(TimeoutError):
             probe.get("an outage longer than the lease and than a call's timeout")
         cluster.heal()
-        site.goes_on()
+        app.goes_on()
 
-        until(lambda: len(site.candidates()) == 3 and not site.jobs.get(site.name).attention)
-        while schedulers:  # each of them still works
-            site.goes_on()
-            schedulers.remove(active := site.active())
+        until(lambda: len(app.candidates()) == 3 and not app.jobs.get(app.name).attention)
+        # Each scheduler still works, which shows when it becomes the leader.
+        while schedulers:
+            app.goes_on()
+            schedulers.remove(active := app.active())
             active.terminate()
             assert active.wait(60) == 0
-            until(lambda active=active: active.pid not in site.candidates())
+            until(lambda active=active: active.pid not in app.candidates())
 
-        firings = [firing for _, firing in site.firings()]
+        firings = [firing for _, firing in app.firings()]
         assert len(firings) == len(set(firings))
-        job = site.jobs.get(site.name)
+        job = app.jobs.get(app.name)
         assert "no process is left" in job.attention
         assert "succeeded" in {run.outcome for run in job.history}
-        assert "Traceback" not in site.log()
+        assert "Traceback" not in app.log()
 
 
 @pytest.mark.parametrize("host", ["celery", "apscheduler"])
@@ -175,32 +197,38 @@ def test_the_variables_give_tls_and_a_login(host, tmp_path):
             pem = getattr(cluster.local.tls, part)
             (tmp_path / part).write_bytes(pem if isinstance(pem, bytes) else pem.read_bytes())
             variables[f"RAFTKV_{name}"] = str(tmp_path / part)
-        with Site(host, tmp_path, root, RAFTKV_USER="app", RAFTKV_PASSWORD=PASSWORD, **variables) as site:
-            site.start()
-            until(lambda: any(run.outcome == "succeeded" for run in site.jobs.get(site.name).history))
-            assert PASSWORD not in site.log()
+        with SchedulerProcesses(host, tmp_path, root, RAFTKV_USER="app", RAFTKV_PASSWORD=PASSWORD, **variables) as app:
+            app.start()
+            until(lambda: any(run.outcome == "succeeded" for run in app.jobs.get(app.name).history))
+            assert PASSWORD not in app.log()
 
 
 @pytest.mark.parametrize("host", ["celery", "apscheduler"])
 def test_sigterm_after_a_claim_loses_nothing_and_hands_over(host, raftkv_fresh_cluster, tmp_path):
-    with Client(raftkv_fresh_cluster.endpoints, timeout=60) as client, Site(host, tmp_path, client, TTL="600") as site:
+    """The TTL is 600 s, so the second scheduler can take over only because the first one resigns."""
+    with (
+        Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
+        SchedulerProcesses(host, tmp_path, client, TTL="600") as app,
+    ):
         if host == "celery":
-            site.run(*CELERY, *WORKER)
-        site.start()
-        site.start()
-        site.goes_on()
-        frozen = site.freeze_active("after")
+            app.run(*CELERY, *WORKER)
+        app.start()
+        app.start()
+        app.goes_on()
+        frozen = app.freeze_active("after")
         frozen.terminate()
         frozen.send_signal(signal.SIGCONT)
         assert frozen.wait(60) == 0
-        site.goes_on(without=frozen)
+        app.goes_on(without=frozen)
         if host == "celery":
-            until(lambda: len(sent := site.firings()) == 1 + max(count for _, count in sent))
-        assert "interrupted" not in {run.outcome for run in site.jobs.get(site.name).history}
-        assert "loses its run" not in site.log()
+            # The run counts begin at 0 and have no gap.
+            until(lambda: len(sent := app.firings()) == 1 + max(count for _, count in sent))
+        assert "interrupted" not in {run.outcome for run in app.jobs.get(app.name).history}
+        assert "loses its run" not in app.log()
 
 
 def example(page):
+    """Return the first Python example on a page of the manual."""
     return re.search(r"```python\n(.*?)```", (ROOT / "docs/build" / page).read_text(), re.DOTALL)[1]
 
 
@@ -212,16 +240,16 @@ def test_the_manuals_celery_application_with_beat_inside_a_worker(raftkv_cluster
     with (
         running_server("valkey-server", tmp_path, "--bind", "127.0.0.1", "--port", str(port)),
         Client(raftkv_cluster.endpoints, timeout=60) as client,
-        Site("celery", tmp_path, client) as site,
+        SchedulerProcesses("celery", tmp_path, client) as app,
     ):
         until(lambda: is_listening(port))
-        worker = site.run(sys.executable, "-m", "celery", "-A", "shop", *WORKER, "-B", "--scheduler=raftkv")
-        until(lambda: "the report is done" in site.log())
-        until(lambda: site.jobs.get("shop/beat/report").history)
+        worker = app.run(sys.executable, "-m", "celery", "-A", "shop", *WORKER, "-B", "--scheduler=raftkv")
+        until(lambda: "the report is done" in app.log())
+        until(lambda: app.jobs.get("shop/beat/report").history)
         worker.terminate()
         assert worker.wait(60) == 0
-        until(lambda: site.jobs.get("shop/beat/report").runner is None)
-        assert "Traceback" not in site.log()
+        until(lambda: app.jobs.get("shop/beat/report").runner is None)
+        assert "Traceback" not in app.log()
 
 
 FORKING = """
@@ -239,9 +267,9 @@ scheduler._thread.join()
 
 
 def test_a_forked_child_adds_a_job_for_its_parent(raftkv_cluster, tmp_path):
-    with Client(raftkv_cluster.endpoints) as client, Site("apscheduler", tmp_path, client) as site:
-        parent = site.run(sys.executable, "-c", FORKING, scheduled_work.__name__)
-        assert until(site.firings) == [(parent.pid, "")]
+    with Client(raftkv_cluster.endpoints) as client, SchedulerProcesses("apscheduler", tmp_path, client) as app:
+        parent = app.run(sys.executable, "-c", FORKING, scheduled_work.__name__)
+        assert until(app.firings) == [(parent.pid, "")]
 
 
 EXITING = """
@@ -260,18 +288,19 @@ wait_for("leave")
 
 @pytest.mark.parametrize("shutdown", ["atexit", "never"])
 def test_an_exiting_process_leaves_the_due_jobs_to_another(raftkv_fresh_cluster, tmp_path, shutdown):
+    """A process whose main thread has ended resigns at once, and still finishes and records its running job."""
     with (
         Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
-        Site("apscheduler", tmp_path, client, AS_CELERY_APP="") as site,
+        SchedulerProcesses("apscheduler", tmp_path, client, AS_CELERY_APP="") as app,
     ):
-        old = site.run(sys.executable, "-c", EXITING, shutdown)
-        until(lambda: (job := site.jobs.get(site.name)) and job.running)
+        old = app.run(sys.executable, "-c", EXITING, shutdown)
+        until(lambda: (job := app.jobs.get(app.name)) and job.running)
         (tmp_path / "leave").touch()
-        until(lambda: site.jobs.get(site.name).runner is None)
-        assert site.jobs.get(site.name).running
+        until(lambda: app.jobs.get(app.name).runner is None)
+        assert app.jobs.get(app.name).running
         (tmp_path / "finish").touch()
         assert old.wait(60) == 0
-        assert site.jobs.get(site.name).history[-1].outcome == "succeeded"
+        assert app.jobs.get(app.name).history[-1].outcome == "succeeded"
 
 
 EXITING_AFTER_A_CLAIM = """
@@ -300,10 +329,11 @@ claimed.wait()
 def test_a_firing_that_was_claimed_as_the_process_exits_is_given_back(raftkv_fresh_cluster, tmp_path):
     with (
         Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
-        Site("apscheduler", tmp_path, client, AS_CELERY_APP="") as site,
+        SchedulerProcesses("apscheduler", tmp_path, client, AS_CELERY_APP="") as app,
     ):
-        assert site.run(sys.executable, "-c", EXITING_AFTER_A_CLAIM).wait(60) == 0
+        assert app.run(sys.executable, "-c", EXITING_AFTER_A_CLAIM).wait(60) == 0
         state = json.loads(client.get("apscheduler/.group/state/once").value)
+        # The state shows that the job was claimed, and that it has its pickle and its next run time again.
         assert {"job", "next", "claim"} <= state.keys()
 
 
@@ -331,27 +361,29 @@ def app(environ, start_response):
 
 @pytest.mark.parametrize("patch", ["early", "in the worker"])
 def test_gunicorn_with_preload_and_gevent(raftkv_fresh_cluster, tmp_path, patch):
+    """The scheduler starts in gunicorn's master. Its job and the workers' jobs run across two reloads."""
     (tmp_path / "shop.py").write_text(PRELOADED)
     address = f"127.0.0.1:{own_port()}"
     with (
         Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
-        Site("apscheduler", tmp_path, client, PATCH=patch, AS_CELERY_APP="", HOME=str(tmp_path)) as site,
+        SchedulerProcesses("apscheduler", tmp_path, client, PATCH=patch, AS_CELERY_APP="", HOME=str(tmp_path)) as app,
     ):
-        server = site.run(sys.executable, "-m", "gunicorn", "--preload", "-kgevent", "-w2", "-b", address, "shop:app")
-        until(lambda: site.log().count("Booting worker") == 2)
+        server = app.run(sys.executable, "-m", "gunicorn", "--preload", "-kgevent", "-w2", "-b", address, "shop:app")
+        until(lambda: app.log().count("Booting worker") == 2)
         for number in (1, 2):
-            site.goes_on()
+            app.goes_on()
             urllib.request.urlopen(f"http://{address}", timeout=60).close()
-            until(lambda number=number: [text for _, text in site.firings()].count("request") == number)
+            until(lambda number=number: [text for _, text in app.firings()].count("request") == number)
             server.send_signal(signal.SIGHUP)
-            until(lambda number=number: site.log().count("Worker exiting") == 2 * number)
-        site.goes_on()
+            until(lambda number=number: app.log().count("Worker exiting") == 2 * number)
+        app.goes_on()
         # APScheduler would log a traceback for a job that is submitted just after Python has closed its thread pools.
         urllib.request.urlopen(f"http://{address}/stop-ticking", timeout=60).close()
         server.terminate()
         assert server.wait(60) == 0
-        assert patch == "early" or "Traceback" not in site.log()  # gevent reports the greenlets that a fork has copied
-        assert "asyncio/" not in site.log(), "the master's event loop has run in a worker"
+        # After an early patch, gevent itself prints tracebacks for the greenlets that a fork has copied.
+        assert patch == "early" or "Traceback" not in app.log()
+        assert "asyncio/" not in app.log(), "the master's event loop has run in a worker"
 
 
 FORKING_AS_A_JOB_STARTS = """
@@ -381,9 +413,9 @@ assert scheduler.get_job("of the child")
 def test_a_worker_that_was_forked_as_a_job_started_can_add_jobs(raftkv_fresh_cluster, tmp_path):
     with (
         Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
-        Site("apscheduler", tmp_path, client, AS_CELERY_APP="") as site,
+        SchedulerProcesses("apscheduler", tmp_path, client, AS_CELERY_APP="") as app,
     ):
-        assert site.run(sys.executable, "-c", FORKING_AS_A_JOB_STARTS).wait(60) == 0
+        assert app.run(sys.executable, "-c", FORKING_AS_A_JOB_STARTS).wait(60) == 0
 
 
 @pytest.mark.parametrize("host", ["celery", "apscheduler"])

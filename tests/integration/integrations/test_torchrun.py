@@ -1,4 +1,9 @@
-"""The real torchrun with gloo, on raftkv and on etcd. PyTorch is in `.venv-torch`, so it runs in other processes."""
+"""The real torchrun with gloo, on three real nodes of raftkv or etcd.
+
+PyTorch is in `.venv-torch`, so it runs in other processes. An *agent* is one torchrun, and a *round* is a group of
+agents whose workers run together. The workers run `work` of `torch_cases.py`, which prints "rank R of N" in each round,
+and runs until the file `stop` exists. That file also has the cases that assert inside PyTorch's process.
+"""
 
 import ast
 import contextlib
@@ -32,11 +37,14 @@ TTL_S = 8
 
 
 class Process:
+    """An agent or another program of PyTorch's environment, whose output goes to the file `log`."""
+
     def __init__(self, command, log, variables):
         self.log = log
         with log.open("wb") as output:
             self.popen = subprocess.Popen(
-                ["setpriv", "--pdeathsig=TERM", *command],  # a test that times out does not clean up
+                # The process must end with pytest, because a test that times out does not clean up.
+                ["setpriv", "--pdeathsig=TERM", *command],
                 cwd=log.parent,
                 env=variables,
                 stdin=subprocess.DEVNULL,
@@ -45,24 +53,28 @@ class Process:
             )
 
     def places(self):
-        """(rank, world size) of its worker in each round."""
+        """Return the rank and the world size that the agent's worker had in each round."""
         return [(int(rank), int(size)) for rank, size in re.findall(r"rank (\d) of (\d)", self.log.read_text())]
 
     def signal(self, number):
-        """To the agent and its workers, like a fault of their machine."""
+        """Send a signal to the agent and its workers, like a fault of their machine."""
         if self.popen.poll() is None:
             agent = psutil.Process(self.popen.pid)
-            agent.suspend()  # so that it starts no other worker
+            # The agent must not start another worker meanwhile.
+            agent.suspend()
             for process in (*agent.children(recursive=True), agent):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.send_signal(number)
 
     def output(self):
+        """Wait for the process, assert that it has succeeded, and return its output."""
         assert self.popen.wait(PATIENCE_S) == 0, self.log.read_text()
         return self.log.read_text()
 
 
 class Machines:
+    """Starts processes in one folder, each of which stands for a machine."""
+
     def __init__(self, folder):
         self.folder, self.processes = folder, []
 
@@ -94,12 +106,12 @@ def machines(tmp_path):
 
 
 @pytest.fixture
-def cluster(request, tmp_path):
+def raftkv_or_etcd(request, tmp_path):
     with running_cluster(getattr(request, "param", "raftkv"), tmp_path / "cluster") as cluster:
         yield cluster
 
 
-on_both = pytest.mark.parametrize("cluster", ["raftkv", "etcd-3.5"], indirect=True)
+on_both = pytest.mark.parametrize("raftkv_or_etcd", ["raftkv", "etcd-3.5"], indirect=True)
 
 
 def address(cluster):
@@ -112,7 +124,10 @@ def keys(cluster, prefix=""):
 
 
 def wait_for_round(agents, since=None):
-    """Wait until the workers of these agents have formed a group, after those that `since` counts for each."""
+    """Wait until the workers of these agents form one group, and return each agent's number of rounds so far.
+
+    Pass that result as `since` to wait for a later round.
+    """
 
     def formed():
         assert [agent.popen.poll() for agent in agents] == [None] * len(agents)
@@ -123,92 +138,101 @@ def wait_for_round(agents, since=None):
     return {agent: len(agent.places()) for agent in agents}
 
 
-def test_the_examples_of_the_manual(cluster, machines):
+def test_the_examples_of_the_manual(raftkv_or_etcd, machines):
     (machines.folder / "train.py").write_text(TRAIN)
     program, *arguments = shlex.split(re.search(r"^\$ (torchrun .*)", PAGE, re.MULTILINE)[1])
-    agents = [machines.start(program, "--local-addr=127.0.0.1", *arguments, **address(cluster)) for _ in range(2)]
+    agents = [
+        machines.start(program, "--local-addr=127.0.0.1", *arguments, **address(raftkv_or_etcd)) for _ in range(2)
+    ]
     said = [re.search("rank .*", agent.output())[0] for agent in agents]
     assert sorted(said) == ["rank 0 of 2 learned 3.0", "rank 1 of 2 learned 3.0"]
-    assert keys(cluster) == []
+    assert keys(raftkv_or_etcd) == []
 
-    workers = [machines.start("python", "-c", WITH_STORE, JOB_ID="7", RANK=rank, **address(cluster)) for rank in "01"]
+    workers = [
+        machines.start("python", "-c", WITH_STORE, JOB_ID="7", RANK=rank, **address(raftkv_or_etcd)) for rank in "01"
+    ]
     assert all("workers: 2" in worker.output() for worker in workers)
 
 
-def test_docstring_example_of_the_store_runs(cluster, machines):
+def test_docstring_example_of_the_store_runs(raftkv_or_etcd, machines):
     module = ast.parse((ROOT / "raftkv/integrations/torch/store.py").read_text())
     [store] = [node for node in module.body if isinstance(node, ast.ClassDef) and node.name == "Store"]
     example = example_in(ast.get_docstring(store))
     program = f"from raftkv.integrations.torch import Store\n{example}\nprint('finished', store)"
-    assert "finished" in machines.start("python", "-c", program, **address(cluster)).output()
+    assert "finished" in machines.start("python", "-c", program, **address(raftkv_or_etcd)).output()
 
 
 @pytest.mark.parametrize(
-    ("cluster", "fault"),
+    ("raftkv_or_etcd", "fault"),
     [("raftkv", signal.SIGKILL), ("raftkv", signal.SIGSTOP), ("etcd-3.5", signal.SIGKILL)],
     ids=["killed", "frozen", "killed on etcd"],
-    indirect=["cluster"],
+    indirect=["raftkv_or_etcd"],
 )
-def test_a_job_survives_rank_0_and_the_leader(cluster, machines, fault):
-    """Three agents, so that a survivor is not the new rank 0 and has to learn its address.
+def test_a_job_survives_rank_0_and_the_leader(raftkv_or_etcd, machines, fault):
+    """The agent of rank 0 and the cluster's leader fail together, and the other two agents form a new round.
 
-    Workers do not notice a frozen peer, so then only its lease tells.
+    With three agents, one survivor is not the new rank 0, and has to learn its address. Workers do not notice a frozen
+    peer, so in that case only the end of its lease reveals the fault.
     """
     conf = f"--rdzv-conf=ttl={TTL_S},last_call_timeout=3"
-    agents = [machines.agent(cluster, "2:3", conf) for _ in range(3)]
+    agents = [machines.agent(raftkv_or_etcd, "2:3", conf) for _ in range(3)]
     seen = wait_for_round(agents)
     first, *others = sorted(agents, key=lambda agent: agent.places()[-1])
-    leader = cluster.leader()
+    leader = raftkv_or_etcd.leader()
     first.signal(fault)
-    cluster.kill(leader)
+    raftkv_or_etcd.kill(leader)
     wait_for_round(others, seen)
     machines.stop_work()
     for agent in others:
         agent.output()
-    until(lambda: not keys(cluster))
+    until(lambda: not keys(raftkv_or_etcd))
 
 
-def test_a_spare_replaces_an_agent_that_is_terminated(cluster, machines):
-    conf = "--rdzv-conf=ttl=3600"  # nobody waits for a lease
-    leaving, staying = (machines.agent(cluster, 2, conf) for _ in range(2))
+def test_a_spare_replaces_an_agent_that_is_terminated(raftkv_or_etcd, machines):
+    # With this TTL, the test cannot pass by waiting for a lease to expire.
+    conf = "--rdzv-conf=ttl=3600"
+    leaving, staying = (machines.agent(raftkv_or_etcd, 2, conf) for _ in range(2))
     seen = wait_for_round([leaving, staying])
-    spare = machines.agent(cluster, 2, conf)
-    until(lambda: len(keys(cluster, "torchrun/job/rendezvous/agents/")) == 3, timeout_s=PATIENCE_S)
+    spare = machines.agent(raftkv_or_etcd, 2, conf)
+    until(lambda: len(keys(raftkv_or_etcd, "torchrun/job/rendezvous/agents/")) == 3, timeout_s=PATIENCE_S)
     leaving.popen.terminate()
     wait_for_round([staying, spare], seen)
     machines.stop_work()
     assert "Traceback" not in spare.output()
     staying.output()
-    assert keys(cluster) == []
+    assert keys(raftkv_or_etcd) == []
 
 
-def test_a_killed_run_can_start_again_at_once_and_its_keys_expire(cluster, machines):
+def test_a_killed_run_can_start_again_at_once_and_its_keys_expire(raftkv_or_etcd, machines):
     for _ in range(2):
-        agents = [machines.agent(cluster, 2) for _ in range(2)]
+        agents = [machines.agent(raftkv_or_etcd, 2) for _ in range(2)]
         wait_for_round(agents)
         for agent in agents:
             agent.signal(signal.SIGKILL)
-    until(lambda: not keys(cluster))
-    with Client(cluster.endpoints, timeout=60) as client:
+    until(lambda: not keys(raftkv_or_etcd))
+    with Client(raftkv_or_etcd.endpoints, timeout=60) as client:
         until(lambda: not client.leases())
 
 
-def test_workers_continue_through_an_outage_longer_than_the_ttl(cluster, machines):
-    agents = [machines.agent(cluster, 2, restarts=0) for _ in range(2)]
+def test_workers_continue_through_an_outage_longer_than_the_ttl(raftkv_or_etcd, machines):
+    agents = [machines.agent(raftkv_or_etcd, 2, restarts=0) for _ in range(2)]
     seen = wait_for_round(agents)
-    with Client(cluster.endpoints, timeout=60) as client:
+    with Client(raftkv_or_etcd.endpoints, timeout=60) as client:
         lease = client.lease(TTL_S + 2).grant()
-        cluster.local.kill("all")
+        raftkv_or_etcd.local.kill("all")
         assert lease.lost.wait(PATIENCE_S)
-        cluster.heal()
-        until(lambda: lease.id not in client.leases())  # those of the agents are shorter
+        raftkv_or_etcd.heal()
+        # The agents' leases are shorter than this one, so they have expired too.
+        until(lambda: lease.id not in client.leases())
     machines.stop_work()
     for agent in agents:
         agent.output()
+        # No worker was restarted.
         assert len(agent.places()) == seen[agent]
 
 
 def test_tls_and_a_login_with_rdzv_endpoint(machines, tmp_path):
+    """`--rdzv-endpoint` overrides RAFTKV_ENDPOINTS, which names a closed port. A misspelt option is reported."""
     with running_cluster("raftkv", tmp_path / "cluster", 1, tls=True, arguments=QUICK_HASHES) as cluster:
         tls = cluster.local.tls
         with Client(cluster.endpoints, tls=tls, timeout=60) as root:
@@ -241,21 +265,26 @@ def test_tls_and_a_login_with_rdzv_endpoint(machines, tmp_path):
 
 @on_both
 @pytest.mark.parametrize("case", re.findall(r"^def case_(\w+)", CASES.read_text(), re.MULTILINE))
-def test_case(case, cluster, machines):
-    machines.start("python", CASES, f"case_{case}", NOBODY=f"127.0.0.1:{own_port()}", **address(cluster)).output()
+def test_case(case, raftkv_or_etcd, machines):
+    """Run one `case_*` function of `torch_cases.py`, which fails its process if an assertion fails."""
+    machines.start(
+        "python", CASES, f"case_{case}", NOBODY=f"127.0.0.1:{own_port()}", **address(raftkv_or_etcd)
+    ).output()
 
 
 @on_both
 @pytest.mark.failover
-def test_additions_count_once_while_leaders_are_killed(cluster, machines):
-    counting = machines.start("python", CASES, "count", **address(cluster))
-    until(lambda: keys(cluster, "count/keys/"), timeout_s=PATIENCE_S)
-    cluster.kill_leaders(2)
+def test_additions_count_once_while_leaders_are_killed(raftkv_or_etcd, machines):
+    """`count` adds 1 from three stores until `stop` exists, and asserts that the sums are 1, 2, 3 and so on."""
+    counting = machines.start("python", CASES, "count", **address(raftkv_or_etcd))
+    until(lambda: keys(raftkv_or_etcd, "count/keys/"), timeout_s=PATIENCE_S)
+    raftkv_or_etcd.kill_leaders(2)
     machines.stop_work()
     counting.output()
 
 
 def test_an_addition_whose_answer_etcd_loses_counts_once(machines, tmp_path):
+    """`add_once` adds 1, and asserts that the sum is 1. The first proxy loses the answer, and the second then opens."""
     with (
         running_cluster("etcd-3.5", tmp_path / "cluster", 1) as cluster,
         AnswerLost(cluster.endpoints[0], b"once/writers/", closed=True) as proxy,

@@ -1,4 +1,10 @@
-"""The applications of docs/build/web.md in real servers, on real clusters."""
+"""The two example applications of docs/build/web.md in real servers, on real clusters.
+
+`SHOP` is a FastAPI application behind `IdempotencyMiddleware`, which requires a key. Its handler `pay`, at /payments,
+writes the payment to `shop/receipts/<receipt>` and returns the random receipt with status 201. It answers 402 above
+`cents_max`, a live setting in the key "shop/settings" whose default is 10000. `SITE` is a Flask application that
+returns the greeting from its live `settings`, which are in the key "shop/site".
+"""
 
 from __future__ import annotations
 
@@ -71,6 +77,7 @@ def uvicorn(folder, workers, **variables):
     turns = itertools.cycle(ports)
 
     def post(key, cents=900, path="/payments"):
+        """Return the status and the body, or the status 0 if the connection has failed."""
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", next(turns), timeout=90)) as connection:
             headers = {"Content-Type": "application/json", **({"Idempotency-Key": f'"{key}"'} if key else {})}
             try:
@@ -101,7 +108,7 @@ def uvicorn(folder, workers, **variables):
 
 
 def final(post, *arguments):
-    """Retry as a caller should. Return the status and the body."""
+    """Retry as a caller should, until the answer is final. Return its status and body."""
     return until(lambda: (reply := post(*arguments))[0] not in (0, 409, 500, 503) and reply, timeout_s=150)
 
 
@@ -121,9 +128,11 @@ def test_one_receipt_per_key_although_a_worker_and_the_leader_are_killed(kind, t
             ):
                 replies.setdefault(key, []).append(final(post, key))
 
-        callers = [threads.submit(keep_paying, series) for series in "aabbccdd"]  # two race for each key
+        # Two callers race for each key.
+        callers = [threads.submit(keep_paying, series) for series in "aabbccdd"]
         try:
             until(lambda: len(replies) > 40)
+            # One handler hangs after its buffered write. Its worker and the leader are then killed.
             victim = threads.submit(final, post, "stuck", 900, "/stuck")
             pid = int(until(lambda: stuck.exists() and stuck.read_text()))
             assert post("stuck", 900, "/stuck")[0] in (409, 503)
@@ -138,6 +147,7 @@ def test_one_receipt_per_key_although_a_worker_and_the_leader_are_killed(kind, t
         for caller in callers:
             caller.result()
 
+        # The callers were told exactly the stored receipts, and each key has one receipt.
         assert {status for each in replies.values() for status, _ in each} == {201}
         told = {(key, json.loads(body)["receipt"]) for key, each in replies.items() for _, body in each}
         receipts = client.scan("shop/receipts/")
@@ -147,7 +157,10 @@ def test_one_receipt_per_key_although_a_worker_and_the_leader_are_killed(kind, t
         assert len(told) == len(replies)
         print(len(told), "receipts for", sum(map(len, replies.values())), "answered calls")
 
-        assert (final(post, "")[0], final(post, "a-0", 901)[0]) == (400, 422)
+        # A request without a key is refused, and so is a known key with another amount.
+        assert final(post, "")[0] == 400
+        assert final(post, "a-0", 901)[0] == 422
+        # A new limit, even with a byte order mark, reaches all workers.
         client.put("shop/settings", '\ufeff{"cents_max": 500}')
         keys = map("late-{}".format, itertools.count())
         until(lambda: all(final(post, next(keys))[0] == 402 for _ in range(20)))
@@ -171,16 +184,20 @@ def test_tls_and_login_come_from_the_variables(tmp_path):
             root.auth.enable()
             with uvicorn(tmp_path, 1, **variables, RAFTKV_USER="shop", RAFTKV_PASSWORD=PASSWORD) as post:
                 assert [final(post, "k", 1, "/threaded")[0] for _ in range(2)] == [201, 201]
-                assert (root.get("threaded").text, root.get("threaded").version) == ("10000", 1)
+                assert root.get("threaded").text == "10000"
+                assert root.get("threaded").version == 1
+                # The user may not write the receipt, so /payments fails.
                 assert until(lambda: (status := post("denied")[0]) not in (409, 503) and status) == 500
             assert "PermissionDenied" in (tmp_path / "uvicorn.log").read_text()
 
 
 def run(folder, program, cluster):
+    """Run a program against the cluster, and assert that it succeeds without a warning or any error output."""
     variables = environment(RAFTKV_ENDPOINTS=",".join(cluster.endpoints))
     command = [sys.executable, "-W", "error", "-W", "ignore:This process:DeprecationWarning", "-c", program]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=200)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0
+    assert done.stderr == ""
 
 
 IN_A_NEW_LOOP_EACH_TIME = """
@@ -242,6 +259,7 @@ serve("four")
 
 
 def test_flask_follows_its_settings_in_a_forked_worker(raftkv_cluster, tmp_path):
+    """A child that is forked before the first use follows the settings. One that is forked later gets `Closed`."""
     run(tmp_path, SITE + PRELOADED, raftkv_cluster)
 
 
@@ -272,8 +290,10 @@ def test_a_cancelled_handler_keeps_its_key_until_its_thread_has_ended(raftkv_clu
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as caller:
             caller.request("POST", "/slow", body, {"Idempotency-Key": "k"})
             until(runs.exists)
+        # The caller has gone, and the middleware has tried three times to cancel the handler.
         until(lambda: log.read_text().count("cancelling request '-/k'") >= 3)
-        assert (post("k", path="/slow")[0], runs.read_text()) == (409, "x")
+        assert post("k", path="/slow")[0] == 409
+        assert runs.read_text() == "x"
         (tmp_path / "go").touch()
         assert final(post, "k", 900, "/slow")[0] == 201
     assert "Traceback" not in log.read_text()

@@ -1,4 +1,8 @@
-"""`cancel_after` with real frameworks and threads. The tests play the ASGI server."""
+"""The `cancel_after` of `IdempotencyMiddleware`, with real frameworks, threads and nodes.
+
+The tests play the ASGI server. After a caller has disconnected, the middleware tries to cancel the handler every
+`cancel_after` seconds. While a thread of the request still runs, it logs "keeps its key", and retries get 409.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ pytestmark = pytest.mark.integration
 
 
 class Payment:
-    """Two handlers whose first run cannot end before `may_end`."""
+    """A blocking and an async handler, which record "begin" and "end". Their first run cannot end before `may_end`.
+
+    The async handler hangs until it is cancelled, and then waits in its cleanup, which runs in a thread.
+    """
 
     def __init__(self):
         self.events, self.may_end = [], threading.Event()
@@ -124,7 +131,10 @@ async def post(app, path, has_gone=None):
 
 @pytest.fixture
 def abandon(raftkv_cluster, caplog):
-    """Abandon a request, check that it keeps its key, and let it end. Yields the middleware."""
+    """Return a context manager that abandons a request, and yields the middleware after that request has ended.
+
+    It asserts that the request keeps its key through four attempts to cancel it, and then lets the handler end.
+    """
 
     @contextlib.asynccontextmanager
     async def abandon(inner, payment, path="/"):
@@ -134,7 +144,8 @@ def abandon(raftkv_cluster, caplog):
             try:
                 await eventually(lambda: first.done() or caplog.text.count("keeps its key") >= 4)
                 assert not first.done()
-                assert ((await post(app, path))[0], payment.events) == (409, ["begin"])
+                assert (await post(app, path))[0] == 409
+                assert payment.events == ["begin"]
                 # A busy machine must not use up the time that the handler has for its response.
                 app._cancel_after_s = TIMEOUT_S
                 caplog.clear()
@@ -150,13 +161,17 @@ def abandon(raftkv_cluster, caplog):
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_def_handler_keeps_its_key_and_its_response_is_stored(abandon, framework):
     async with abandon(framework(payment := Payment()), payment, "/sync") as app:
-        assert ((await post(app, "/sync"))[1], payment.events) == (b"paid", ["begin", "end"])
+        # The retry gets the stored response, so the handler has run only once.
+        assert (await post(app, "/sync"))[1] == b"paid"
+        assert payment.events == ["begin", "end"]
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_an_async_handler_is_cancelled_and_keeps_its_key_during_its_cleanup(abandon, framework):
     async with abandon(framework(payment := Payment()), payment, "/async") as app:
-        assert ((await post(app, "/async"))[1], payment.events) == (b"paid", ["begin", "end"] * 2)
+        # The cancelled handler has stored nothing, so the retry runs it again.
+        assert (await post(app, "/async"))[1] == b"paid"
+        assert payment.events == ["begin", "end"] * 2
 
 
 def in_executor(function):
@@ -183,6 +198,7 @@ async def in_dict(function):
     await done.wait()
 
 
+# These are ways in which a handler can wait for a thread. The middleware must recognize each.
 WAITS = {
     "as_completed": as_completed,
     "dict": in_dict,
@@ -205,10 +221,16 @@ async def test_a_wait_for_a_thread_is_not_cancelled(abandon, wait):
         await send({"type": "http.response.body", "body": b"paid"})
 
     async with abandon(inner, payment := Payment()) as app:
-        assert (await post(app, "/"), payment.events) == ((201, b"paid"), ["begin", "end"])
+        assert await post(app, "/") == (201, b"paid")
+        assert payment.events == ["begin", "end"]
 
 
 async def test_a_thread_that_starts_just_before_the_framework_cancels_keeps_the_key(abandon):
+    """As in Django, the disconnect makes the application cancel its view. The view has just started a thread.
+
+    `abandon` asserts that the key is kept until that thread has ended.
+    """
+
     async def view(receive):
         payment.events.append("begin")
         await receive()

@@ -1,4 +1,7 @@
-"""Cases that need PyTorch in their own process. test_torchrun.py runs each: `python torch_cases.py NAME`."""
+"""Tests that need PyTorch in their own process. test_torchrun.py runs each as `python torch_cases.py NAME`.
+
+PyTorch and the cluster at RAFTKV_ENDPOINTS are real. Nothing listens at the address in the variable NOBODY.
+"""
 
 import os
 import sys
@@ -16,7 +19,7 @@ from raftkv.integrations.torch import Store
 from tests.support.waiting import until
 
 # isort: split
-# Only now, to show that importing the adapter first does not keep PyTorch from registering it.
+# This import comes last, to show that importing the adapter first does not keep PyTorch from registering it.
 from torch.distributed.elastic import rendezvous
 
 threads = ThreadPoolExecutor(16)
@@ -34,6 +37,7 @@ def raises(kind, text=""):
 
 
 def handler(nodes_min=1, nodes_max=1, endpoint="", run_id="run", **config):
+    """Return the rendezvous handler of a new agent, as torchrun creates it."""
     parameters = rendezvous.RendezvousParameters(
         "raftkv", endpoint, run_id, nodes_min, nodes_max, "127.0.0.1", **{"last_call_timeout": 1, **config}
     )
@@ -41,6 +45,7 @@ def handler(nodes_min=1, nodes_max=1, endpoint="", run_id="run", **config):
 
 
 def meet(*handlers):
+    """Let the agents form a round, check their ranks and that their workers' store is new, and return their results."""
     infos = list(threads.map(lambda each: each.next_rendezvous(), handlers))
     assert sorted((info.rank, info.world_size) for info in infos) == [(rank, len(infos)) for rank in range(len(infos))]
     [port] = {info.bootstrap_store_info.master_port for info in infos}
@@ -92,6 +97,7 @@ def case_the_store_answers_like_tcpstore():
 
 
 def case_keys_last_as_long_as_any_store():
+    """A key outlives the store that wrote it while another store is open, and expires after the last one closes."""
     with raftkv.Client(namespace="team/") as client:
         first = Store("job/", client, ttl=5)
         second = Store("team/job/", timeout=timedelta(0))
@@ -99,6 +105,7 @@ def case_keys_last_as_long_as_any_store():
         first.set("key", "value")
         assert waiting.result() == b"value"
     with raftkv.Client(timeout=60) as client:
+        # This key expires after the first store's TTL of 5 s has passed.
         client.put("clock", "", ttl=8)
     until(lambda: not keys("clock"))
     assert second.check(["key"])
@@ -132,15 +139,18 @@ def case_agents_come_and_go():
     spare = handler(2, 3)
     standing_by = threads.submit(spare.next_rendezvous)
     until(lambda: len(keys("torchrun/run/rendezvous/agents/")) == 4)
-    assert handler(2, 3).shutdown()  # not a member, so the run goes on
+    # An agent that is no member does not end the run when it shuts down.
+    assert handler(2, 3).shutdown()
     assert (one.num_nodes_waiting(), one.is_closed()) == (0, False)
-    meet(one, two, three)  # a restart prefers the members
+    # A restart prefers the members to the spare.
+    meet(one, two, three)
 
     assert one.shutdown()
     with raises(rendezvous.RendezvousClosedError):
         standing_by.result()
     until(two.is_closed)
-    assert two.num_nodes_waiting() == 0  # its workers may finish
+    # The closed run causes no restart, so that this agent's workers may finish.
+    assert two.num_nodes_waiting() == 0
     with raises(rendezvous.RendezvousClosedError):
         two.next_rendezvous()
     assert [each.shutdown() for each in (two, three, spare, one)] == [True] * 4
@@ -148,6 +158,7 @@ def case_agents_come_and_go():
 
 
 def case_an_agent_that_was_given_up_does_not_end_the_run():
+    """An agent whose lease has ended is replaced. Its later shutdown does not close the others' run."""
     one, two, three = (handler(2, 2) for _ in range(3))
     one_rank = meet(one, two)[0].rank
     with raftkv.Client(timeout=60) as client:
@@ -159,6 +170,7 @@ def case_an_agent_that_was_given_up_does_not_end_the_run():
 
 
 def case_an_agent_that_has_finished_is_not_lost():
+    """An agent that has reached the exit barrier may leave without restarting the agent that is still working."""
     from torch.distributed.elastic.agent.server.api import _TERMINAL_STATE_SYNC_ID
     from torch.distributed.elastic.utils.store import barrier
 
@@ -166,7 +178,8 @@ def case_an_agent_that_has_finished_is_not_lost():
     _, info = meet(saving, idle)
     with raises(dist.DistStoreError):
         barrier(info.store, 2, _TERMINAL_STATE_SYNC_ID, barrier_timeout=1)
-    idle._leave()  # as after SIGTERM
+    # The agent leaves as it does after SIGTERM.
+    idle._leave()
     until(lambda: len(saving._view.agents) == 1)
     assert saving.num_nodes_waiting() == 0
     saving.shutdown()
@@ -176,7 +189,8 @@ def case_runs_are_apart_and_an_id_serves_again():
     inner, outer = handler(run_id="a/store"), handler(run_id="a")
     meet(inner)[0].store.set("key", "value")
     meet(outer)[0].store.set("key", "value")
-    outer.set_closed()  # and it lingers
+    # The closed agent stays alive while a new run takes its ID.
+    outer.set_closed()
     assert not meet(handler(run_id="a"))[0].store.check(["key"])
     assert (inner.is_closed(), inner.num_nodes_waiting()) == (False, 0)
     assert keys("torchrun/a%2Fstore/store/keys/")

@@ -1,4 +1,4 @@
-"""Faults that the tests of recipes cause at a chosen moment."""
+"""Faults that the tests of recipes cause at a chosen moment. The clients and clusters are real."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def expire(client: AsyncClient, key: bytes) -> None:
 
 
 async def kill(cluster: LocalCluster, role: str) -> str:
-    """Kill the "leader" or a "follower". Returns its name."""
+    """Kill the "leader" or a "follower", and return its name."""
     leader = await asyncio.to_thread(cluster.wait_leader, timeout_s=30)
     name = leader if role == "leader" else next(each for each in cluster.names if each != leader)
     await asyncio.to_thread(cluster.kill, name)
@@ -48,7 +48,7 @@ async def kill(cluster: LocalCluster, role: str) -> str:
 
 
 async def expire_owners(client: AsyncClient) -> None:
-    """End the leases of all owners in the client's namespace. Their workers do not know it yet."""
+    """Revoke the leases under which workers own their work in the client's namespace, without telling the workers."""
     leases = {item.lease for item in await client.range("", prefix=True) if b"/owners/" in item.key}
     assert leases
     for lease in leases:

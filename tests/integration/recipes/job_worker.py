@@ -1,6 +1,8 @@
-"""A process of the job "job": `job_worker.py ENDPOINTS NAMESPACE STYLE KIND FILE`.
+"""A process of the job "job" for test_job_processes.py: `job_worker.py ENDPOINTS NAMESPACE STYLE KIND FILE`.
 
-The kind `tick` uses only what the first release with `ScheduledTask` had. Each event becomes a line in FILE.
+STYLE says how the task is run. The KIND "tick" notes each scheduled time, and uses only what the first release with
+`ScheduledTask` had. "leader" and "scheduled" note "started", work until they are stopped, and note "ended". "deaf"
+never stops. Each note is a line in FILE.
 """
 
 import asyncio
@@ -34,7 +36,8 @@ def work(given):
         while not given.lost.wait(0.05):
             pass
     finally:
-        time.sleep(0.3)  # a successor that does not wait would start now
+        # A successor that did not wait for this work would start during this sleep.
+        time.sleep(0.3)
         note("ended")
     return None
 

@@ -1,4 +1,7 @@
-"""A worker for test_sharded_processes.py. It writes its fence for each of its shards, and "end" when it is stopped."""
+"""A worker for test_sharded_processes.py. It keeps writing its fencing token to `out/<shard>` for each of its shards.
+
+When it is stopped, it adds "end" to the token.
+"""
 
 import asyncio
 import sys
@@ -13,7 +16,8 @@ style, url, namespace, ttl = sys.argv[1:]
 
 async def main():
     async def work(shard, hold):
-        guard = hold.guard()  # so that only the cluster can stop a former owner
+        # With a plain guard, only the cluster can reject the writes of a former owner.
+        guard = hold.guard()
         try:
             while True:
                 await client.put(f"out/{shard}", str(guard.token), guards=[guard])

@@ -1,4 +1,7 @@
-"""A blocking worker carries on, or logs why not: after a loss, after its main thread's end, and at a thread limit."""
+"""A blocking worker carries on, or logs why not: after a loss, after its main thread's end, and at a thread limit.
+
+`blocking_client` is a client of three real raftkv nodes, in a fresh, empty namespace.
+"""
 
 import contextlib
 import contextvars
@@ -26,13 +29,17 @@ def errors(caplog):
 
 @pytest.fixture
 def take_away(endpoints, monkeypatch):
-    """Deletes the key of a lock's guard, as an operator would. The holder notices that at once, and not after 2 s."""
+    """Yield a function that deletes the key of a lock's guard, as an operator would.
+
+    The holder notices that at once, because the fixture removes the delay of up to 2 s before it watches its key.
+    """
     monkeypatch.setattr("raftkv.client.coordination.base_lock.WATCH_DELAY_MAX_S", 0)
     with Client(endpoints, timeout=30) as operator:
         yield lambda guard: operator.delete(guard.key)
 
 
 def thread_limit():
+    """Return a context manager in which no thread can be started."""
     return mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread"))
 
 
@@ -52,7 +59,7 @@ def working(saga):
 
 @pytest.fixture
 def start(endpoints, raftkv_namespace):
-    """Starts a program that has a `client` and the blocking recipes."""
+    """Yield a function that starts a program, which has a `client` in the same namespace and the blocking recipes."""
     prelude = f"""
         import threading, time, raftkv
         from raftkv.recipes.blocking import *
@@ -207,7 +214,10 @@ def test_a_lost_block_can_acquire_its_own_object_again(blocking_client, take_awa
 
 @pytest.mark.parametrize("has_worked", [False, True])
 def test_a_saga_worker_works_on_in_a_thread_that_outlives_the_main_thread(start, blocking_client, has_worked):
-    """Python refuses new jobs with another message if the executor had already started a thread."""
+    """Python closes its thread pools when the main thread ends, but the worker must still run new sagas.
+
+    `has_worked` matters because Python refuses jobs with another message once a pool has started a thread.
+    """
     worker = start(f"""
         def report():
             threading.main_thread().join()
@@ -294,6 +304,7 @@ def test_a_saga_worker_waits_for_a_thread_and_runs_its_step_once(blocking_client
 def test_a_saga_worker_without_threads_leaves_its_saga_to_others_and_later_works_at_full_concurrency(
     blocking_client, caplog, monkeypatch
 ):
+    """The worker's TTL is 600 s, so the other worker gets the saga only if the first one gives it up."""
     monkeypatch.setattr("raftkv.recipes.blocking.step_threads.RETRY_DELAY_S", 0.01)
     all_four_run = threading.Barrier(4, timeout=60)
     orders = Saga(blocking_client, "orders", [Step(lambda step: all_four_run.wait(), name="charge")], ttl=600)
@@ -305,6 +316,7 @@ def test_a_saga_worker_without_threads_leaves_its_saga_to_others_and_later_works
 
             assert other_worker.run("first").results == {"charge": "by the other"}
 
+        # These sagas complete only if all four steps run at the same time.
         for number in range(4):
             orders.start(number)
         assert [orders.wait(number, timeout=60).status for number in range(4)] == ["completed"] * 4

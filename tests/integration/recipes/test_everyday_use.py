@@ -1,4 +1,8 @@
-"""Locks and recipes as programs use them day after day: twice in a row, under one name, by many callers, by mistake."""
+"""Locks and recipes as programs use them day after day: twice in a row, under one name, by many callers, by mistake.
+
+`client` (asyncio) and `raftkv_client` (blocking) are clients of three real nodes, each in a fresh namespace. The holder
+of a lock and its waiters, the *contenders*, have keys with leases under `<name>/`, where other keys may be too.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,8 @@ async def test_data_and_recipes_below_its_name_do_not_hold_a_lock(client: AsyncC
 
 
 async def until_contenders(client: AsyncClient, name: str, count: int) -> None:
+    """Wait until the lock has `count` contenders. Keys with "/." belong to other recipes."""
+
     async def are_there() -> bool:
         items = await client.range(f"{name}/", prefix=True)
         return sum(bool(item.lease) and b"/." not in item.key for item in items) == count
@@ -61,6 +67,7 @@ async def test_data_between_the_contenders_neither_stops_the_queue_nor_lets_two_
 
     await asyncio.gather(*map(work, range(6)))
     assert fences == sorted(set(fences))
+    # Each of the six workers has held the lock three times.
     assert len(fences) == 18
 
 
@@ -83,12 +90,14 @@ async def test_data_below_its_name_does_not_lead_an_election(client: AsyncClient
 
 @pytest.fixture
 async def other(raftkv_cluster) -> AsyncIterator[AsyncClient]:
+    """Yield a second client, without a namespace, because the key of a lock includes its namespace."""
     async with AsyncClient(raftkv_cluster.endpoints, timeout=20) as other:
         await other.connect()
         yield other
 
 
 async def test_each_token_is_adopted_once(client: AsyncClient, other: AsyncClient) -> None:
+    """A lock is handed over three times. Each time, four adopters try every token so far, and exactly one succeeds."""
     holder, tokens = await client.lock("video", ttl=30).acquire(), []
     fence = holder.fence
     for _ in range(3):
@@ -106,6 +115,7 @@ async def test_each_token_is_adopted_once(client: AsyncClient, other: AsyncClien
 
 
 async def test_a_body_that_blocks_its_loop_is_not_told_of_a_revocation(client: AsyncClient) -> None:
+    """The lease expires while the loop is blocked. The error must name the missed renewals as the cause."""
     lock = await client.lock("job", ttl=2).acquire()
     time.sleep(3.5)  # noqa: ASYNC251 - that is the mistake
     await lock.lost.wait()
@@ -161,6 +171,7 @@ async def test_calls_that_wait_for_each_other_report_a_cluster_that_is_down() ->
 
 
 def with_a_client(module) -> list[str]:
+    """Return the names of the module's recipes that users construct with a client."""
     names = [name for name in module.__all__ if callable(getattr(module, name)) and not name.startswith("Blocking")]
     names = [name for name in names if name not in ("Claim", "Permit", "ReadLock", "WriteLock", "Registration")]
     return [name for name in names if "client" in parameters_of(getattr(module, name))]
@@ -187,6 +198,7 @@ async def test_every_recipe_refuses_the_other_kind_of_client(module, name: str) 
 
     async def use() -> None:
         made = recipe(**arguments)
+        # These two check their client only when they are used.
         if name == "follow":
             await anext(made)
         elif name == "share_breaker":
@@ -228,7 +240,8 @@ async def test_a_leader_task_goes_on_after_an_outage_and_a_stray_cancellation(cl
         return "done"
 
     task = recipes.LeaderTask(client, "job", work)
-    assert (await task.run(), task.times_led) == ("done", 3)
+    assert await task.run() == "done"
+    assert task.times_led == 3
 
 
 @pytest.mark.parametrize("options", [{}, {"every": 0.05}])
@@ -247,10 +260,12 @@ async def test_a_task_can_be_cancelled_although_its_cleanup_fails(client: AsyncC
     await started.wait()
     task.cancel()
     await asyncio.wait([task], timeout=30)
+    # The task has ended with the error of the cleanup, instead of taking it for an outage and campaigning again.
     assert isinstance(task.exception(), DeadlineExceeded)
 
 
 def test_a_blocking_leader_task_goes_on_after_an_outage(raftkv_client: Client) -> None:
+    """The work first raises the error of an outage, and runs again. Its second error is no outage, and is raised."""
     errors = [LockTimeout("not an outage", code="LOCK_TIMEOUT"), DeadlineExceeded("no answer", code="NO_ANSWER")]
 
     def work(leadership) -> None:
@@ -261,6 +276,7 @@ def test_a_blocking_leader_task_goes_on_after_an_outage(raftkv_client: Client) -
 
 
 async def test_a_stray_cancellation_costs_a_schedule_one_run(client: AsyncClient) -> None:
+    """Work that raises CancelledError by itself has failed. Even `at_least_once` does not repeat that time."""
     runs = asyncio.Queue()
 
     async def work(run) -> None:
@@ -276,6 +292,8 @@ async def test_a_stray_cancellation_costs_a_schedule_one_run(client: AsyncClient
 
 
 def test_functions_of_one_factory_warn_that_they_share_their_answers(raftkv_client: Client) -> None:
+    """Functions with one qualified name share their answers. That causes a warning only if their closures differ."""
+
     def handler(channel: str, **options):
         @blocking.once(raftkv_client, key="event", **options)
         def send(event: str) -> list[str]:
@@ -287,12 +305,16 @@ def test_functions_of_one_factory_warn_that_they_share_their_answers(raftkv_clie
     with pytest.warns(RuntimeWarning, match="share their answers") as caught:
         handler("text")
     assert caught[0].filename == __file__
+    # With names of their own, the functions have separate answers and scoped IDs for the same ID.
     mail, text = (handler(channel, name=channel)("e1") for channel in ("mail", "text"))
-    assert (mail[1], text[1], text[0]) == ("e1", "e1", "text")
+    assert mail[1] == "e1"
+    assert text[1] == "e1"
+    assert text[0] == "text"
     assert mail[2] != text[2]
 
 
 def test_loads_that_need_other_loads_do_not_use_up_the_threads(raftkv_client: Client, monkeypatch) -> None:
+    """All four threads of the cache run the loads of orders, each of which needs the load of a customer."""
     monkeypatch.setattr(blocking.cache, "THREADS_MAX", 4)
     all_threads_busy = threading.Barrier(4, timeout=30)
 

@@ -1,4 +1,4 @@
-"""Every example is run as it stands there, twice against one cluster."""
+"""The programs in `examples/` run unchanged on real nodes, and the manual lists them all."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tests.support import ROOT
 pytestmark = [pytest.mark.full, pytest.mark.integration]
 
 EXAMPLES = ROOT / "examples"
+# These examples use an existing cluster. Each is listed with the last line that it prints.
 ON_A_CLUSTER = {
     "semaphore": "7 workers are done; at most 3 were inside at a time",
     "read_write_lock": "20 reads, none of them saw half an edition",
@@ -40,11 +41,12 @@ ON_A_CLUSTER = {
     "retry_and_breaker": "second worker: the breaker 'examples/payments' is open",
     "safe_mode": "back to normal, just for you: oolong",
 }
-BY_ITSELF = {"stock", "orders", "failover"}  # workflows/test_orders.py runs the second
+# These examples start their own cluster. workflows/test_orders.py runs "orders".
+BY_ITSELF = {"stock", "orders", "failover"}
 
 
 def run(name: str, *arguments: str, timeout_s: float = 100, **variables: str) -> str:
-    """Run to the end, must succeed; what it printed."""
+    """Run an example, assert that it succeeds without a warning or a traceback, and return what it printed."""
     done = subprocess.run(
         [sys.executable, "-W", "error", str(EXAMPLES / f"{name}.py"), *arguments],
         env={**os.environ, **variables},
@@ -55,7 +57,8 @@ def run(name: str, *arguments: str, timeout_s: float = 100, **variables: str) ->
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Warning" not in done.stderr  # gRPC has its own words for connections that were stopped
+    # The error output need not be empty, because gRPC reports connections that were stopped.
+    assert "Warning" not in done.stderr
     assert "Traceback" not in done.stderr
     return done.stdout
 
@@ -66,6 +69,7 @@ def test_every_example_is_meant_here() -> None:
 
 def test_the_page_has_every_recipe_and_every_example() -> None:
     page = (ROOT / "docs" / "build" / "recipes.md").read_text()
+    # A recipe is a name that has a blocking twin. The page's table lists all recipes, and only exported names.
     twins = {name for name in recipes.__all__ if getattr(blocking, name, None) not in (None, getattr(recipes, name))}
     table = page[page.index("| Task |") :].split("\n\n")[0]
     assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)`", table)) <= set(recipes.__all__)
@@ -74,6 +78,7 @@ def test_the_page_has_every_recipe_and_every_example() -> None:
 
 @pytest.mark.parametrize("name", ON_A_CLUSTER)
 def test_example(name: str, raftkv_cluster: LocalCluster) -> None:
+    """An example prints its expected last line, also when it finds the keys of its earlier run."""
     for _ in range(2):
         out = run(name, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints))
         assert out.splitlines()[-1] == ON_A_CLUSTER[name]
@@ -82,6 +87,7 @@ def test_example(name: str, raftkv_cluster: LocalCluster) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_stock_is_exact_while_nodes_and_sellers_die() -> None:
+    """The example pauses one seller and kills another while they hold the lock, and kills the leader three times."""
     out = run("stock", "--sellers", "6", "--stock", "100", "--kills", "3", timeout_s=280)
     assert out.splitlines()[-1] == "stock 100, left 0, receipts 100, each once: exact"
     assert out.count("holds the lock: True") == 2
@@ -92,6 +98,7 @@ def test_the_stock_is_exact_while_nodes_and_sellers_die() -> None:
 @pytest.mark.failover
 @pytest.mark.timeout(300)
 def test_the_failover_shows_what_its_page_shows() -> None:
+    """The manual's transcript and the example's real output both contain these lines, in this order."""
     story = (
         r"killing the leader, (n\d)",
         r"(?!\1)n\d leads term",

@@ -1,4 +1,10 @@
-"""`JobGroup`: who may claim, and what `Jobs` sees. The adapters' tests use its blocking version."""
+"""`JobGroup` on real nodes: who may claim a job, and what `Jobs`, the operator's view, shows.
+
+The members of a group elect one leader, which publishes the jobs and records their runs. `claim(job, revision, state)`
+stores a job's state if this member leads and the job's key still has that revision, where 0 means that the key is
+absent. `Jobs` calls the job "a" of the group "g" "g/a". `client` and `other` are two asyncio clients that share a
+fresh, empty namespace.
+"""
 
 import asyncio
 from datetime import UTC, datetime
@@ -14,6 +20,8 @@ TIME = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 async def leading(group):
+    """Wait until this member of the group leads. Only a leader gets the states."""
+
     async def has_states():
         return await group.states() is not None
 
@@ -21,6 +29,8 @@ async def leading(group):
 
 
 async def job_where(client, name, condition):
+    """Wait until the operator's view of a job, which is None for an unknown job, meets `condition`."""
+
     async def check():
         return condition(await Jobs(client).get(name))
 
@@ -39,6 +49,7 @@ async def test_only_the_leader_claims_and_only_once(client, other):
 
 @pytest.mark.parametrize("has_landed", [True, False])
 async def test_a_claim_in_doubt_is_settled_after_the_loss_of_leadership(client, other, has_landed):
+    """The claim's put gets no answer, and the leader is deposed. `claim` still reports whether the put was executed."""
     put = client.put
 
     async def put_and_be_deposed(*arguments, **options):
@@ -62,9 +73,12 @@ async def test_overlapping_runs_and_the_removal_of_a_job(client):
         group.publish({"a": JobPlan("now and then", TIME)})
         failed, _, _ = (group.begin("a", TIME) for _ in range(3))
         group.end(failed, "failed", OSError("disk full"))
+        # Of the three runs, `job.running` has one, and the history has the other two.
         await job_where(client, "g/a", lambda job: job and [r.outcome for r in job.history] == ["running", "failed"])
         job = await jobs.get("g/a")
-        assert (job.runner, job.schedule, job.running.outcome) == ("me", "now and then", "running")
+        assert job.runner == "me"
+        assert job.schedule == "now and then"
+        assert job.running.outcome == "running"
         assert job.attention == "overdue since 2020-01-01 00:00:00 UTC; the last run failed: OSError: disk full"
         await jobs.pause("g/a")
         with pytest.raises(ConditionFailed, match="still has a process"):
@@ -76,6 +90,11 @@ async def test_overlapping_runs_and_the_removal_of_a_job(client):
 
 
 async def test_a_new_leader_forgets_only_the_groups_own_jobs(client):
+    """The second leader does not publish "x", which disappears. A `ScheduledTask` under the same prefix stays.
+
+    The job with the empty name is shown as "%".
+    """
+
     async def work(_):
         pass
 

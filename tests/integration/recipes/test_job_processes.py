@@ -1,4 +1,11 @@
-"""Jobs in real processes: signals, kills, etcd, and processes of earlier releases."""
+"""Leader tasks and scheduled tasks in real processes: signals, kills, etcd, and processes of earlier releases.
+
+Each process runs the job "job" with `job_worker.py`, and appends its *events* to a file. Its `style` says whether it
+uses `run` or a `with` block, in blocking or async code. With the style "own handler", its SIGTERM handler calls
+`task.stop()`. Its `kind` selects the work. "leader" and "scheduled" note "started", work until they are stopped, clean
+up for 0.3 s, and note "ended". "deaf" never stops, and SIGTERM gives it `GRACE_S` seconds. "tick" notes its scheduled
+time every 0.25 s, with a TTL of 3 s.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +39,7 @@ class Workers:
         file.touch()
 
     def start(self, style, kind, code=ROOT, **variables):
-        """Start a process, and wait until it has joined the election."""
+        """Start a process with the raftkv in the folder `code`, and wait until it has joined the election."""
         count = self.candidates()
         words = [sys.executable, "-P", Path(__file__).with_name("job_worker.py"), *self._arguments, style, kind]
         process = subprocess.Popen([*words, self._file], env=environment(PYTHONPATH=str(code), **variables))
@@ -79,7 +86,8 @@ def test_a_signal_ends_the_work_and_hands_over(workers, style, kind, number):
     assert workers.events() == [(leader.pid, "started"), (leader.pid, "ended"), (successor.pid, "started")]
     job = until(lambda: (job := workers.jobs.get("job")).running and job)
     first = next(run for run in reversed(job.history) if run.started)
-    assert (first.outcome, first.runner.rpartition(":")[2]) == ("interrupted", str(leader.pid))
+    assert first.outcome == "interrupted"
+    assert first.runner.rpartition(":")[2] == str(leader.pid)
     assert first.duration_s >= 0.3
 
 
@@ -87,7 +95,8 @@ def test_the_applications_own_handler_stays_in_charge(workers):
     process = workers.start("own handler", "scheduled")
     until(workers.events)
     process.terminate()
-    assert (process.wait(60), workers.events_of(process)) == (0, ["started", "ended"])
+    assert process.wait(60) == 0
+    assert workers.events_of(process) == ["started", "ended"]
 
 
 @pytest.mark.parametrize("style", ["run", "with"])
@@ -108,19 +117,22 @@ def test_a_blocking_task_joins_although_the_history_fills_its_quota(workers, blo
     until(lambda: workers.jobs.get("job").running is None)
     blocking_client.quotas.set("job/", max_keys=len(blocking_client.range("job/", prefix=True).items))
     try:
+        # `start` returns only once the process has joined the election, which needs a key.
         workers.start("run", "tick")
     finally:
         blocking_client.quotas.delete("job/")
 
 
 @pytest.mark.parametrize("endpoints", ["raftkv_cluster", pytest.param("etcd", marks=pytest.mark.system)], indirect=True)
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])  # they have a ScheduledTask, but record nothing
+# These releases have a `ScheduledTask`, but record neither their runs nor their names.
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
 def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path_factory):
     old = unpack_once(version, tmp_path_factory).directory
     first = workers.start("async run", "tick", old)
     until(workers.events)
     job = workers.jobs.get("job")
-    assert (job.runner, [run.outcome for run in job.history]) == ("", ["unknown"])
+    assert job.runner == ""
+    assert [run.outcome for run in job.history] == ["unknown"]
     assert "the outcome of the last run is unknown" in job.attention
     with pytest.raises(ConditionFailed, match="earlier release"):
         workers.jobs.pause("job")
@@ -132,6 +144,7 @@ def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path
     alive = {process.pid: process for process in queue}
 
     def leader():
+        """Return the living process that has noted the last two events, or a false value."""
         pids = [pid for pid, _ in workers.events()[-2:]]
         return len(pids) == 2 and pids[0] == pids[1] and alive.get(pids[0])
 
@@ -148,6 +161,7 @@ def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path
         process.wait()
 
     ran = {datetime.fromisoformat(time): pid for pid, time in workers.events()}
+    # No time ran twice, and the recorded outcomes agree with what ran.
     assert len(ran) == len(workers.events())
     history = workers.jobs.get("job").history
     succeeded = {run.scheduled: int(run.runner.rpartition(":")[2]) for run in history if run.outcome == "succeeded"}
@@ -158,6 +172,7 @@ def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path
 
 @pytest.mark.parametrize("checks", [True, False])
 def test_blocking_work_that_exceeds_its_time_limit_blocks_no_other_run(blocking_client, checks):
+    """The first run hangs. If it `checks` for its time limit it ends, and otherwise the second task takes over."""
     jobs, released, calls = Jobs(blocking_client), threading.Event(), []
 
     def hang_once(run):
@@ -174,5 +189,6 @@ def test_blocking_work_that_exceeds_its_time_limit_blocks_no_other_run(blocking_
         finally:
             released.set()
     first = jobs.get("job").history[-1]
-    assert (first.outcome, first.error) == ("failed", "it has exceeded its time limit of 1 s")
+    assert first.outcome == "failed"
+    assert first.error == "it has exceeded its time limit of 1 s"
     assert calls[1].time > calls[0].time

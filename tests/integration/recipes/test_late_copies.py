@@ -1,4 +1,11 @@
-"""On etcd, an attempt that was repeated may be executed at any later time. It must then change nothing."""
+"""On etcd, a write that timed out and was repeated may still be executed at any later time, and must then change
+nothing.
+
+Each test uses a recipe while `FrozenLeader` keeps a copy of every write. The assertion is in `leader.wake()`, which
+sends those copies to one real member of etcd, and checks that no key changes. `client` and `other` are two asyncio
+clients that share a fresh, empty namespace. `running(coroutine)` runs the coroutine during a block, and cancels it at
+the end.
+"""
 
 from __future__ import annotations
 
@@ -49,12 +56,16 @@ def endpoints(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
 
 
 class FrozenLeader:
-    """Keeps the first attempt of each write of one client, and executes them all when it wakes."""
+    """Stands for a frozen etcd leader that has received the first attempt of each write of `client`.
+
+    That attempt times out, and the retry goes through. `wake` executes the kept attempts through the client `other`.
+    """
 
     def __init__(self, client: AsyncClient, other: AsyncClient, patch: pytest.MonkeyPatch) -> None:
         self.kept: list[tuple[Any, Any]] = []
         self._other = other
-        self._repeating: set[object] = set()  # the tasks whose last write was kept
+        # These are the tasks whose last write was kept, so that their next write is the retry.
+        self._repeating: set[object] = set()
         send = ClientContext.call
 
         async def call(context: ClientContext, method: Any, request: Any, purpose: Any, *rest: Any) -> Any:
@@ -71,7 +82,8 @@ class FrozenLeader:
         """Execute what was kept, and check after each that no key has changed."""
         assert self.kept
         before = await self._keys()
-        kinds = {LEASE_GRANT: 0, LEASE_REVOKE: 2}  # the worst order, in which the others find their leases
+        # Grants come first and revocations last. This is the worst order, because the other writes find their leases.
+        kinds = {LEASE_GRANT: 0, LEASE_REVOKE: 2}
         for method, request in sorted(self.kept, key=lambda each: kinds.get(each[0], 1)):
             with contextlib.suppress(ConditionFailed):
                 await self._other._context.call(method, request, RoutingPurpose.WRITE, DEFAULT)
@@ -83,7 +95,8 @@ class FrozenLeader:
 
 @pytest.fixture
 async def leader(client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> FrozenLeader:
-    await client.get("any")  # the client learns that this is etcd
+    # With its first request, the client learns that this is etcd.
+    await client.get("any")
     return FrozenLeader(client, other, monkeypatch)
 
 
@@ -119,7 +132,8 @@ async def test_what_was_released_stays_free(client: AsyncClient, leader: FrozenL
 async def test_a_revoked_lease_is_not_revived(client: AsyncClient, other: AsyncClient, leader: FrozenLeader) -> None:
     async with client.lease(60) as lease:
         pass
-    leader.kept.pop()  # the revocation
+    # Drop the copy of the revocation, which would remove a revived lease again.
+    leader.kept.pop()
     await leader.wake()
     with pytest.raises(ConditionFailed):
         await other.lease_info(lease.id)
@@ -142,6 +156,7 @@ async def test_a_consumer_that_lost_an_item_does_not_claim_it_later(
     rival, commit = theirs.take(ttl=60), client.commit
 
     async def commit_after_rival(*arguments: Any, **options: Any) -> Any:
+        """Let the rival claim the first item after this client's first attempt to claim it has timed out."""
         if not rival.held and any(method is TXN for method, _ in leader.kept):
             await rival.acquire()
         return await commit(*arguments, **options)
@@ -149,7 +164,8 @@ async def test_a_consumer_that_lost_an_item_does_not_claim_it_later(
     monkeypatch.setattr(client, "commit", commit_after_rival)
     async with Queue(client, "q").take(ttl=60) as job:
         monkeypatch.setattr(client, "commit", commit)
-        assert (rival.value, job.value) == (b"first", b"second")
+        assert rival.value == b"first"
+        assert job.value == b"second"
         await rival.release()
         await leader.wake()
     await leader.wake()
@@ -169,7 +185,8 @@ async def test_a_failed_request_can_run_again(client: AsyncClient, other: AsyncC
 async def test_a_refused_answer_is_not_stored_later(
     client: AsyncClient, other: AsyncClient, leader: FrozenLeader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.recipes.support.ownership.Ownership.release_in_background", lambda _: None)  # is slow
+    # The worker is slow to release its claim, so the late copy still finds that claim.
+    monkeypatch.setattr("raftkv.recipes.support.ownership.Ownership.release_in_background", lambda _: None)
 
     @once(client, key="id", name="o", ttl=60)
     async def sell(id: int) -> None:
@@ -212,7 +229,8 @@ async def test_a_job_keeps_its_progress_and_controls(
     async def work(run: ScheduledRun) -> None:
         runs.append(run)
         if len(runs) >= 2:
-            await asyncio.Event().wait()  # so that the keys stand still
+            # The second run never ends, so that the job's keys stand still.
+            await asyncio.Event().wait()
 
     async def is_recorded() -> bool:
         return bool(len(runs) == 2 and (job := await Jobs(other).get("job")).running and job.history)
@@ -225,6 +243,7 @@ async def test_a_job_keeps_its_progress_and_controls(
     await without(other, b"/leader/")
     await Jobs(client).remove("job")
     await other.put("job/.schedule/done", "of a new job")
+    # Only the copy of the removal is sent, and it must not remove the new job.
     del leader.kept[:-1]
     await leader.wake()
 
@@ -246,6 +265,10 @@ async def test_a_buffered_write_is_not_undone(client: AsyncClient, other: AsyncC
 async def test_an_attempt_takes_124_operations(
     client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch, is_repeated: bool
 ) -> None:
+    """A function may buffer 124 writes. With the recipe's own operations, they fit etcd's limit of 128, even in a
+    retry.
+    """
+
     @once(client, key="id", name="import", keep=None)
     async def write(id: int) -> None:
         current_attempt().require(lock.guard())

@@ -1,4 +1,9 @@
-"""The recipes on real nodes, while every leader dies and holders are lost."""
+"""The recipes on three real nodes of raftkv or etcd, while leaders are killed and holders lose their leases.
+
+`client` and `other` are two asyncio clients that share a fresh, empty namespace. `expire(client, key)` revokes the
+lease of a key. Workers loop with `pace.next_turn()` until `pace.stop()`. `pace.kill_and_restart` kills and restarts
+each given node in turn, and waits for progress of every worker before, during and after each fault.
+"""
 
 from __future__ import annotations
 
@@ -41,21 +46,22 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
-TTL_S = 9.0  # nobody waits for its end: it only must outlast an election and a machine that stands still
+# No test waits for a lease to expire. The TTL only has to outlast an election and a stalled machine.
+TTL_S = 9.0
 
 
 @pytest.fixture(params=["raftkv", ETCD_USER])
-def cluster(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+def raftkv_or_etcd(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
     return cluster_of_kind(request.param)
 
 
 @pytest.fixture
-def endpoints(cluster: LocalCluster) -> str:
-    return url(cluster)
+def endpoints(raftkv_or_etcd: LocalCluster) -> str:
+    return url(raftkv_or_etcd)
 
 
 async def put_surely(client: AsyncClient, key: str, value: str, guard: Guard) -> None:
-    """A put that is safe to repeat within its lock. Only etcd may leave its outcome unknown."""
+    """Put a value under a lock, and repeat the put if its outcome is unknown, which only etcd may cause."""
     while True:
         try:
             await client.put(key, value, guards=[guard])
@@ -73,7 +79,7 @@ async def kill_leader(cluster: LocalCluster) -> None:
 
 @pytest.mark.failover
 async def test_a_semaphore_never_has_too_many_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
     inside, most, turns = 0, 0, 0
     pace = Pace()
@@ -93,19 +99,20 @@ async def test_a_semaphore_never_has_too_many_while_leaders_die(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(8):
             group.create_task(work(client if number % 2 else other))
-        await pace.kill_and_restart(cluster, "leader", "leader")
+        await pace.kill_and_restart(raftkv_or_etcd, "leader", "leader")
         await eventually(lambda: most == 3 and turns > 8)
         pace.stop()
     assert most == 3
-    assert len(await client.range("work/", prefix=True)) == turns  # every fence once
+    # Each turn has written a key of its own, so no two turns had the same fencing token.
+    assert len(await client.range("work/", prefix=True)) == turns
     assert (await client.range("s/.semaphore/place/", prefix=True)).count == 0
 
 
 @pytest.mark.failover
 async def test_writers_exclude_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
-    """Two keys that a writer changes one after the other; no reader sees them differ."""
+    """A writer changes two keys one after the other, and no reader ever sees them differ."""
     pace = Pace()
     written = seen = 0
 
@@ -131,7 +138,7 @@ async def test_writers_exclude_while_leaders_die(
         for number in range(6):
             mine = client if number % 2 else other
             group.create_task(read(mine) if number % 3 else write(mine))
-        await pace.kill_and_restart(cluster, "leader", "leader")
+        await pace.kill_and_restart(raftkv_or_etcd, "leader", "leader")
         await eventually(lambda: written > 3 and seen > 3)
         pace.stop()
 
@@ -157,9 +164,9 @@ async def test_a_lost_permit_cancels_the_body_and_its_guard_is_refused(client: A
 
 @pytest.mark.failover
 async def test_a_queue_hands_out_each_item_once_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
-    """What was acknowledged was put; each item's result is written once, in the order of its producer."""
+    """Each acknowledged item is done exactly once. An item whose put has an unknown outcome is done at most once."""
     pace = Pace()
     put: list[list[str]] = [[] for _ in range(2)]
     done: list[str] = []
@@ -190,7 +197,7 @@ async def test_a_queue_hands_out_each_item_once_while_leaders_die(
     async with asyncio.timeout(100), asyncio.TaskGroup() as group:
         consumers = [group.create_task(consume(client if n % 2 else other)) for n in range(4)]
         producers = [group.create_task(produce(n, client if n else other)) for n in range(2)]
-        await pace.kill_and_restart(cluster, "leader", "leader")
+        await pace.kill_and_restart(raftkv_or_etcd, "leader", "leader")
         await eventually(lambda: len(done) > 10)
         pace.stop()
         await asyncio.wait(producers)
@@ -242,7 +249,7 @@ async def test_a_queue_is_first_in_first_out_and_priorities_go_first(client: Asy
 
 @pytest.mark.failover
 async def test_a_counter_counts_every_change_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
     pace = Pace()
     added = in_doubt = 0
@@ -261,7 +268,7 @@ async def test_a_counter_counts_every_change_while_leaders_die(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(6):
             group.create_task(add(client if number % 2 else other))
-        await pace.kill_and_restart(cluster, "leader", "leader")
+        await pace.kill_and_restart(raftkv_or_etcd, "leader", "leader")
         await eventually(lambda: added > 20)
         pace.stop()
     assert added <= await Counter(client, "c").value() <= added + in_doubt
@@ -272,7 +279,7 @@ async def test_a_counter_counts_every_change_while_leaders_die(
 
 @pytest.mark.failover
 async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
     barrier = Barrier(client, "b")
     assert await barrier.close()
@@ -281,7 +288,7 @@ async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
         await barrier.wait(timeout=0.2)
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         waiting = [group.create_task(Barrier(client if n % 2 else other, "b").wait()) for n in range(6)]
-        await kill_leader(cluster)
+        await kill_leader(raftkv_or_etcd)
         assert not any(task.done() for task in waiting)
         assert await barrier.open()
     await barrier.wait()
@@ -289,15 +296,17 @@ async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
         await barrier.close(lease=lease.id)
         waiter = asyncio.create_task(barrier.wait(timeout=20))
         await asyncio.sleep(0.1)
-    await waiter  # who closed it is gone
+    # The barrier opens because the lease under which it was closed has ended.
+    await waiter
 
 
 @pytest.mark.failover
 async def test_parties_meet_and_part_through_the_death_of_a_leader(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
     parties = 5
-    stages: list[int] = []  # even: outside, odd: inside
+    # A party notes an even stage outside the barrier and an odd one inside, so the stages of all parties must rise.
+    stages: list[int] = []
 
     async def take_part(number: int) -> None:
         for turn in range(4):
@@ -311,15 +320,19 @@ async def test_parties_meet_and_part_through_the_death_of_a_leader(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(parties):
             group.create_task(take_part(number))
-        await kill_leader(cluster)
-    assert stages == sorted(stages)  # nobody is inside before all have come, nobody outside before all are done
+        await kill_leader(raftkv_or_etcd)
+    # Nobody was inside before all had come, and nobody was outside before all were done.
+    assert stages == sorted(stages)
+    # Each party has noted four stages in each of four turns.
     assert len(stages) == parties * 16
 
 
 async def test_one_leads_at_a_time_and_work_goes_on_when_it_is_lost(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
-    steps: list[tuple[int, int]] = []  # who led, under which fence
+    """Three tasks make 60 steps, and the leader loses its lease twice. No step follows one of a later leader."""
+    # Each step has the fencing token and the number of its leader.
+    steps: list[tuple[int, int]] = []
 
     def work_of(number: int, mine: AsyncClient) -> LeaderTask[None]:
         async def work(leadership: Leadership) -> None:
@@ -333,32 +346,34 @@ async def test_one_leads_at_a_time_and_work_goes_on_when_it_is_lost(
         return LeaderTask(mine, "boss", work, value=str(number), ttl=TTL_S)
 
     async def expire_wire(mine: AsyncClient, key: bytes) -> None:
+        """Revoke the lease of a leadership's key, which includes the client's namespace."""
         await expire(mine, key.removeprefix(mine.namespace))
 
     tasks = [work_of(number, client if number % 2 else other) for number in range(3)]
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for task in tasks:
             group.create_task(task.run())
-        await kill_leader(cluster)
+        await kill_leader(raftkv_or_etcd)
     assert [fence for fence, _ in steps] == sorted(fence for fence, _ in steps)
     assert len({fence for fence, _ in steps}) >= 3
     assert not any(task.leading for task in tasks)
 
 
 async def test_an_instance_comes_back_by_itself_and_followers_see_it(
-    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_or_etcd: LocalCluster
 ) -> None:
     seen: list[tuple[Instance, ...]] = []
     registry = Registry(client)
 
     async def follow() -> None:
+        """Record the instances until the updated instance has left."""
         async for instances in Registry(other).follow("billing"):
             seen.append(instances)
             if len(seen) > 1 and not instances and "zone" in str(seen[-2]):
                 return
 
     async def told_of(metadata: dict[str, str]) -> None:
-        # Not of each state between: what came and went between two looks may be left out.
+        # Only the latest state counts, because a follower may skip states that came and went between two reads.
         await eventually(lambda: bool(seen and seen[-1] and seen[-1][0].metadata == metadata))
 
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
@@ -370,7 +385,7 @@ async def test_an_instance_comes_back_by_itself_and_followers_see_it(
                     raise AssertionError("must not be entered")
             assert caught.value.code == "INSTANCE_TAKEN"
             await told_of({})
-            await kill_leader(cluster)
+            await kill_leader(raftkv_or_etcd)
             assert registration.registered.is_set()
             await expire(other, b"services/.registry/billing/one")
             await registration.lost.wait()
@@ -385,14 +400,19 @@ async def test_an_instance_comes_back_by_itself_and_followers_see_it(
     assert await registry.instances("billing") == ()
 
 
-@pytest.mark.parametrize("cluster", ["raftkv"], indirect=True)  # its writer does not expect unknown outcomes
+@pytest.mark.parametrize("raftkv_or_etcd", ["raftkv"], indirect=True)
 @pytest.mark.failover
 def test_a_prefix_is_followed_through_a_dead_leader_and_a_compaction(
-    raftkv_client: Client, cluster: LocalCluster
+    raftkv_client: Client, raftkv_or_etcd: LocalCluster
 ) -> None:
+    """A follower misses no revision in a failover, and gets the complete differences after a compaction.
+
+    It runs only on raftkv, because its writer does not expect unknown outcomes.
+    """
     seen: list[dict[bytes, bytes]] = []
     compacted, complete = threading.Event(), threading.Event()
-    built: dict[bytes, bytes] = {}  # from the differences alone
+    # The follower builds this copy of the keys from the differences alone.
+    built: dict[bytes, bytes] = {}
 
     def reload() -> None:
         for state in blocking.follow(client, "config/"):
@@ -406,17 +426,18 @@ def test_a_prefix_is_followed_through_a_dead_leader_and_a_compaction(
             if state.get("config/end"):
                 complete.set()
 
-    with Client(cluster.endpoints, timeout=20, namespace=raftkv_client.namespace) as client:
+    with Client(raftkv_or_etcd.endpoints, timeout=20, namespace=raftkv_client.namespace) as client:
         client.put("config/a", "0")
         thread = threading.Thread(target=reload)
         thread.start()
         for number in range(1, 20):
             client.put("config/a", str(number))
             if number == 10:
-                (name,) = cluster.kill("leader")
-        cluster.restart(name)
+                (name,) = raftkv_or_etcd.kill("leader")
+        raftkv_or_etcd.restart(name)
         client.put("config/stop-reading", "")
-        for _ in range(100):  # more batches than a watch keeps for its reader
+        # The follower now pauses. These are more batches than its watch keeps, so the compaction overtakes the watch.
+        for _ in range(100):
             client.put("config/b", b"x" * 20_000)
         client.delete("config/", prefix=True)
         client.compact(client.put("config/end", "").revision)
@@ -425,11 +446,13 @@ def test_a_prefix_is_followed_through_a_dead_leader_and_a_compaction(
     thread.join(20)
     assert not thread.is_alive()
     assert seen[-1] == {b"config/end": b""}
+    # Before its pause, the follower has seen every value of "config/a" since its first read.
     numbers = [int(state[b"config/a"]) for state in seen if b"config/b" not in state and b"config/a" in state]
     assert sorted(set(numbers)) == list(range(numbers[0], 20))
 
 
 def test_the_blocking_twins_do_all_of_it(blocking_client: Client) -> None:
+    """Each blocking recipe works in its basic use. The paragraphs are independent of each other."""
     client = blocking_client
     inside, most = 0, 0
     guard = threading.Lock()
@@ -502,7 +525,8 @@ def test_the_blocking_twins_do_all_of_it(blocking_client: Client) -> None:
     for thread in threads:
         thread.start()
     assert ran.wait(60)
-    for task in tasks:  # one leads, the other waits
+    # One task leads and the other waits, and `stop` must end both.
+    for task in tasks:
         task.stop()
     for thread in threads:
         thread.join(20)

@@ -1,4 +1,9 @@
-"""The recipes against a real etcd, whose members are killed meanwhile."""
+"""The recipes on three members of a real etcd, with and without authentication, while members are killed.
+
+`client` and `other` are two asyncio clients that share a fresh, empty namespace. `expire(client, key)` revokes the
+lease of a key. Workers loop with `pace.next_turn()` until `pace.stop()`. `pace.kill_and_restart` kills and restarts
+each given member in turn, and waits for progress of every worker around each fault.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,8 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
-TTL_S = 9.0  # nobody waits for its end: it only must outlast an election and a machine that stands still
+# No test waits for a lease to expire. The TTL only has to outlast an election and a stalled machine.
+TTL_S = 9.0
 
 
 @pytest.fixture(params=["etcd", ETCD_USER])
@@ -95,7 +101,8 @@ async def test_jobs_are_done_once_while_a_member_dies(
                     await asyncio.sleep(0.1)
                     await job.done(Put(f"done/{job.item.text}", "x"))
             except (OutcomeUnknown, Unavailable, LockLost):
-                continue  # LockTimeout is of these; whatever it was, a job is there until it is done
+                # LockTimeout is among these errors. After any of them, an unfinished job is still in the queue.
+                continue
 
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(3):
@@ -126,7 +133,10 @@ async def test_loss_cancels_and_guards_are_refused(client: AsyncClient, other: A
         await other.put("data", "2", guards=guards)
 
 
-async def test_the_others(client: AsyncClient, other: AsyncClient) -> None:
+async def test_queues_counters_barriers_leader_tasks_and_registries_work(
+    client: AsyncClient, other: AsyncClient
+) -> None:
+    # A priority queue hands out the lowest number first, and wakes a waiting consumer.
     queue = PriorityQueue(client, "p")
     for priority in (3, 1, 2):
         await queue.put(str(priority), priority=priority)
@@ -137,11 +147,13 @@ async def test_the_others(client: AsyncClient, other: AsyncClient) -> None:
     await PriorityQueue(other, "p").put("late")
     assert (await waiter).text == "late"
 
+    # A counter counts 20 concurrent additions of 2, and keeps its bound.
     await asyncio.gather(*(Counter(mine, "c").add(2) for mine in (client, other) for _ in range(10)))
     assert await Counter(client, "c").value() == 40
     with pytest.raises(ConditionFailed):
         await Counter(client, "c").add(-41, at_least=0)
 
+    # A barrier releases its waiter.
     barrier = Barrier(client, "b")
     await barrier.close()
     waiting = asyncio.create_task(Barrier(other, "b").wait(timeout=20))
@@ -149,6 +161,7 @@ async def test_the_others(client: AsyncClient, other: AsyncClient) -> None:
     await barrier.open()
     await waiting
 
+    # Parties enter and leave a double barrier together. They note even stages outside, and odd ones inside.
     stages: list[int] = []
 
     async def take_part(mine: AsyncClient) -> None:
@@ -162,6 +175,7 @@ async def test_the_others(client: AsyncClient, other: AsyncClient) -> None:
         await asyncio.gather(*(take_part(mine) for mine in (client, other, client)))
     assert stages == sorted(stages)
 
+    # A leader task that loses its lease leads again, with a greater fencing token.
     fences: list[int] = []
 
     async def lead(leadership: Leadership) -> None:
@@ -175,6 +189,7 @@ async def test_the_others(client: AsyncClient, other: AsyncClient) -> None:
     assert len(fences) == 2
     assert fences[0] < fences[1]
 
+    # An instance that loses its lease registers again.
     async with asyncio.timeout(30), Registry(client).register("billing", "here", id="1", ttl=TTL_S) as registration:
         await expire(other, b"services/.registry/billing/1")
         await registration.lost.wait()

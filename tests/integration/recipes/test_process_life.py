@@ -1,4 +1,13 @@
-"""What a program learns of failures in its own code, and what a fork, a signal or its exit does to what it holds."""
+"""What a program learns of failures in its own code, and what a fork, a signal or its exit does to what it holds.
+
+`blocking_client` is a client of three real raftkv nodes, in a fresh, empty namespace. `client` is an asyncio client in
+the same namespace. pytest turns every unexpected warning into a failure. TTLs of 600 s ensure that only a release, and
+no expiry, frees a lock.
+
+While a recipe runs the user's work, raftkv handles SIGTERM unless the application does. It asks the work to stop, and
+lets the signal end the process when the work has ended, after `sigterm.GRACE_S`, or at a second SIGTERM. Python runs
+signal handlers only in the main thread, so a watcher thread also reads the signal wake-up descriptor.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +42,7 @@ Start = Callable[[str], "subprocess.Popen[str]"]
 
 @pytest.fixture
 def start(endpoints: tuple[str, ...], raftkv_namespace: str) -> Iterator[Start]:
+    """Yield a function that starts a program after `PRELUDE`, with the same namespace as `blocking_client`."""
     with contextlib.ExitStack() as stack:
 
         def start(program: str) -> subprocess.Popen[str]:
@@ -52,6 +62,7 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def test_errors_reach_stderr_once_and_warnings_do_not(start: Start) -> None:
+    """Without a logging configuration, errors go to stderr. SystemExit in a callback or a loader stops nothing."""
     printed, complaints = start("""
         async def hook():
             raise ValueError("at exit")
@@ -89,12 +100,17 @@ def test_a_failing_step_or_guarded_call_is_an_error_unless_expected(
     for _ in range(2):
         with contextlib.suppress(StepRefused):
             guarded(1)
+    # An unexpected error is logged once by the saga and once by the safe mode, although it recurs in both.
     assert [repr(error) in text for text in errors(caplog)] == [True] * 2 * count
 
 
 async def test_cache_failures_are_errors_if_no_caller_gets_them(
     client: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The cache logs a failed load whose caller has left or got a stale value, and a failed write-behind.
+
+    It does not log the failure that the caller of "received" gets.
+    """
     loads: list[str] = []
     caller_left = asyncio.Event()
 
@@ -150,7 +166,9 @@ def test_a_forked_child_holds_nothing_and_releases_nothing(start: Start) -> None
         except raftkv.LockLost as error:
             print("forked" in str(error))
         """).communicate(timeout=100)
-    assert (printed.splitlines(), complaints) == ([" ".join(["False"] * 8), "True", " ".join(["True"] * 8)], "")
+    # The child holds nothing, and its blocks end with LockLost. Afterwards the parent still holds all eight.
+    assert printed.splitlines() == [" ".join(["False"] * 8), "True", " ".join(["True"] * 8)]
+    assert complaints == ""
 
 
 @pytest.mark.parametrize("has_threads", [True, False])
@@ -169,7 +187,8 @@ def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: b
         if {has_threads}:
             client.connect()
         """).communicate(timeout=100)
-    assert (printed, complaints) == ("K\n", "")
+    assert printed == "K\n"
+    assert complaints == ""
 
 
 @pytest.mark.parametrize(
@@ -187,7 +206,8 @@ def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: b
     ids=["lock", "lease", "watch", "registration", "ids", "cache", "changing", "breaker"],
 )
 def test_a_dropped_block_is_released_with_a_warning(blocking_client: Client, create: Callable) -> None:
-    with create(blocking_client):  # a warning would fail the test
+    # A block that ends properly causes no warning.
+    with create(blocking_client):
         pass
     block = create(blocking_client)
     block.__enter__()
@@ -200,6 +220,7 @@ def test_a_dropped_block_is_released_with_a_warning(blocking_client: Client, cre
 
 @pytest.mark.parametrize("stop", [KeyboardInterrupt, SystemExit])
 def test_a_stop_is_neither_a_lost_lock_nor_failed_work(blocking_client: Client, stop: type[BaseException]) -> None:
+    """KeyboardInterrupt and SystemExit are not replaced by LockLost, and cost a queue item no retry delay."""
     with pytest.raises(stop), blocking_client.lock("l", ttl=600) as lock:  # noqa: PT012
         lock._loop_thread.loop.call_soon_threadsafe(lock._wrapped._acquisition.mark_lost, "a test")
         assert lock.lost.wait(60)
@@ -214,6 +235,10 @@ def test_a_stop_is_neither_a_lost_lock_nor_failed_work(blocking_client: Client, 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_lets_steps_end_and_hands_their_sagas_over(start: Start, blocking_client: Client, number: int) -> None:
+    """The step of "obeys" aborts, and the successor repeats it. The step of "finishes" returns, and its result stays.
+
+    The worker starts no second step, which would call `os._exit`.
+    """
     worker = start("""
         def first(step):
             sys.stdout.write("running\\n")
@@ -257,6 +282,7 @@ def test_work_that_fails_after_sigterm_is_not_silent(start: Start) -> None:
 
 @pytest.mark.parametrize("create", ["LeaderTask", "lambda *a, **k: ScheduledTask(*a, every=0.1, **k)"])
 def test_the_forked_children_of_work_end_as_usual(start: Start, create: str) -> None:
+    """Children that the work forks die of SIGTERM, and exit with their own status, despite raftkv's handler."""
     printed, complaints = start(f"""
         def work(_):
             for _ in range(5):
@@ -273,10 +299,12 @@ def test_the_forked_children_of_work_end_as_usual(start: Start, create: str) -> 
         task = ({create})(client, "t", work, ttl=600)
         task.run()
         """).communicate(timeout=100)
-    assert (printed.split(), "Traceback" in complaints) == (["-15"] * 5 + ["3"], False)
+    assert printed.split() == ["-15"] * 5 + ["3"]
+    assert "Traceback" not in complaints
 
 
 def test_a_step_learns_that_its_saga_is_lost(blocking_client: Client) -> None:
+    """`check` passes while the step runs, and raises once the worker no longer owns the saga."""
     attempts: list[StepAttempt] = []
     saga = blocking.Saga(blocking_client, "s", [Step(lambda step: attempts.append(step) or step.check(), name="a")])
     assert saga.run(1).status == "completed"
@@ -329,7 +357,8 @@ def test_sigterm_lets_a_once_function_end(start: Start, blocking_client: Client,
     assert blocking.once(blocking_client, key="id", name="pay", timeout=0)(lambda id: "successor")("a") == result
 
 
-EXITED = 128 + signal.SIGTERM  # only the main thread can let the signal itself end the process
+# The watcher thread exits with this status, because only the main thread can let the signal end the process.
+EXITED = 128 + signal.SIGTERM
 
 
 def stuck_worker(start: Start, kind: str, grace_s: float) -> subprocess.Popen[str]:
@@ -359,6 +388,7 @@ def stuck_worker(start: Start, kind: str, grace_s: float) -> subprocess.Popen[st
 
 @pytest.mark.parametrize("kind", ["once", "saga", "run"])
 def test_the_deadline_needs_no_main_thread(start: Start, kind: str) -> None:
+    """The watcher thread ends the process after the grace period."""
     worker = stuck_worker(start, kind, grace_s=0.5)
     worker.terminate()
     assert worker.wait(100) == EXITED
@@ -387,6 +417,7 @@ def test_the_second_signal_needs_no_main_thread(start: Start) -> None:
     ids=["uvicorn", "uvloop", "faulthandler", "restored"],
 )
 def test_a_signal_that_is_passed_on_counts_once(start: Start, main: str) -> None:
+    """Another handler receives SIGTERM and passes it on. That is no second signal, so the work finishes its cleanup."""
     worker = start(f"""
         import faulthandler, uvicorn
 
@@ -417,12 +448,18 @@ def test_a_signal_that_is_passed_on_counts_once(start: Start, main: str) -> None
             time.sleep(600)
         """)
     printed, complaints = worker.communicate(timeout=100)
-    assert (printed, worker.returncode) == ("ended\n", -signal.SIGTERM)
+    assert printed == "ended\n"
+    assert worker.returncode == -signal.SIGTERM
     assert ("most recent call first" in complaints) == ("faulthandler" in main)
 
 
 @pytest.mark.parametrize("then", ["previous(number, frame)", "signal.signal(number, previous)"])
 def test_a_later_handler_of_the_application_keeps_its_signal(start: Start, then: str) -> None:
+    """The application installs its handler after raftkv's. The task is not stopped, and the process lives on.
+
+    That holds even if this handler calls raftkv's handler, or puts it back. `let_the_thread_look` waits for four polls
+    of the watcher thread.
+    """
     worker = start(f"""
         from raftkv.host_process import sigterm
 
@@ -444,10 +481,12 @@ def test_a_later_handler_of_the_application_keeps_its_signal(start: Start, then:
             let_the_thread_look()
             print(task.stopped)
         """)
-    assert (worker.communicate(timeout=100), worker.returncode) == (("own handler\nFalse\n", ""), 0)
+    assert worker.communicate(timeout=100) == ("own handler\nFalse\n", "")
+    assert worker.returncode == 0
 
 
 def test_a_handler_that_calls_ours_may_drain_in_silence(start: Start) -> None:
+    """The application's handler chains to raftkv's, and the program goes on. Nothing stops the task or warns."""
     worker = start("""
         import warnings
 
@@ -458,10 +497,16 @@ def test_a_handler_that_calls_ours_may_drain_in_silence(start: Start) -> None:
             time.sleep(8.5)  # 0.7.0 warned after 8 s
             print(task.stopped)
         """)
-    assert (worker.communicate(timeout=100), worker.returncode) == (("False\n", ""), 0)
+    assert worker.communicate(timeout=100) == ("False\n", "")
+    assert worker.returncode == 0
 
 
 def test_the_wakeup_descriptor_is_used_only_while_it_is_free(start: Start) -> None:
+    """The program prints who has the wake-up descriptor during and after each of three `once` calls.
+
+    In the first call raftkv takes it, and a forked child has neither it nor the handler. In the second, the application
+    takes it over and keeps it. In the third, raftkv leaves the application's descriptor alone.
+    """
     worker = start("""
         def descriptor():
             signal.set_wakeup_fd(found := signal.set_wakeup_fd(-1))
@@ -485,10 +530,15 @@ def test_the_wakeup_descriptor_is_used_only_while_it_is_free(start: Start) -> No
             print(descriptor())
         """)
     printed, complaints = worker.communicate(timeout=100)
-    assert (printed, complaints) == ("raftkv\nnone True\nnone\n" + "raftkv\nown\n" + "own\nown True\nown\n", "")
+    assert printed == "raftkv\nnone True\nnone\n" + "raftkv\nown\n" + "own\nown True\nown\n"
+    assert complaints == ""
 
 
 def test_a_signal_during_the_look_at_another_descriptor_reaches_it(start: Start) -> None:
+    """raftkv can see the application's wake-up descriptor only by replacing it for a moment.
+
+    A signal that arrives in that moment must still be written to the application's descriptor.
+    """
     worker = start("""
         def swap(descriptor, swap=signal.set_wakeup_fd, **options):
             previous = swap(descriptor, **options)
@@ -511,6 +561,7 @@ def test_a_signal_during_the_look_at_another_descriptor_reaches_it(start: Start)
     "wait", ["signal.raise_signal(signal.SIGTERM)", "ctypes.CDLL(None).system(b'while kill $PPID; do sleep 0.1; done')"]
 )
 def test_the_second_signal_ends_the_first_process_of_a_container(start: Start, wait: str) -> None:
+    """The kernel ignores SIGTERM's default action for pid 1, so raftkv must exit by itself."""
     worker = start(f"""
         if os.getpid() != 1:
             os.execvp("unshare", ["unshare", "--map-root-user", "--pid", "--kill-child", *sys.orig_argv])
@@ -527,10 +578,12 @@ def test_the_second_signal_ends_the_first_process_of_a_container(start: Start, w
 
         pay(1)
         """)
-    assert (worker.stdout.readline(), worker.wait(100)) == ("1\n", EXITED)
+    assert worker.stdout.readline() == "1\n"
+    assert worker.wait(100) == EXITED
 
 
 def test_the_thread_ends_quietly_in_a_child_of_gevent() -> None:
+    """Under gevent, the watcher thread is a greenlet that a fork copies. The copy must end without an error."""
     program = textwrap.dedent("""
         from gevent import monkey
         monkey.patch_all()
@@ -549,6 +602,7 @@ def test_the_thread_ends_quietly_in_a_child_of_gevent() -> None:
 
 
 def test_a_handler_that_is_put_back_after_the_work_acts_like_the_default(start: Start) -> None:
+    """The application replaces raftkv's handler during the work, and restores it later. SIGTERM is then fatal."""
     worker = start("""
         saved = []
         once(client, key="id", name="pay")(lambda id: saved.append(signal.signal(signal.SIGTERM, print)))(1)
@@ -556,7 +610,8 @@ def test_a_handler_that_is_put_back_after_the_work_acts_like_the_default(start: 
         signal.raise_signal(signal.SIGTERM)
         print("alive")
         """)
-    assert (worker.communicate(timeout=100)[0], worker.returncode) == ("True\n", -signal.SIGTERM)
+    assert worker.communicate(timeout=100)[0] == "True\n"
+    assert worker.returncode == -signal.SIGTERM
 
 
 def test_sigterm_has_its_default_action_after_the_work(start: Start) -> None:
@@ -565,11 +620,13 @@ def test_sigterm_has_its_default_action_after_the_work(start: Start) -> None:
         signal.raise_signal(signal.SIGTERM)
         print("alive")
         """)
-    assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", -signal.SIGTERM)
+    assert worker.communicate(timeout=100)[0] == ""
+    assert worker.returncode == -signal.SIGTERM
 
 
 @pytest.mark.parametrize("ending", ["end of block", "stop", "error"])
 def test_work_that_the_end_of_its_block_aborts_is_not_silent(blocking_client: Client, ending: str) -> None:
+    """Leaving the block aborts the work with a warning, unless the program has called `stop` or is raising an error."""
     started = threading.Event()
 
     def work(leadership: raftkv.BlockingLeadership) -> None:

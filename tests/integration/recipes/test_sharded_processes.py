@@ -1,4 +1,9 @@
-"""`ShardedTask` in real processes that are stopped, killed and frozen."""
+"""`ShardedTask` in real processes that are stopped, killed and frozen, on real nodes of raftkv and of etcd.
+
+Each process, `shard_worker.py`, works on the task "feeds" with six shards. For each shard that it owns, it writes the
+shard's fencing token to `out/<shard>` every 0.2 s, guarded by the shard's lock. When it is stopped, it writes the token
+once more, followed by "end".
+"""
 
 import signal
 import subprocess
@@ -25,7 +30,9 @@ def wait(shard, hold):
     hold.lost.wait()
 
 
-class Site:
+class ShardWorkers:
+    """Starts worker processes, and observes them through `client`."""
+
     def __init__(self, client, *arguments):
         self.client, self.arguments, self.processes = client, arguments, []
 
@@ -35,33 +42,37 @@ class Site:
         return self.processes[-1]
 
     def settle(self, *workers):
-        owners, counts = ShardedTask(self.client, "feeds", 6, wait).owners, {e.pid: 6 / len(workers) for e in workers}
+        """Wait until these processes own equal shares of the six shards, and every shard has been written since."""
+        owners = ShardedTask(self.client, "feeds", 6, wait).owners
+        counts = {each.pid: 6 / len(workers) for each in workers}
         until(lambda: Counter(int(each.rpartition(":")[2]) for each in owners().values()) == counts)
         revision = self.client.range("out/").revision
         until(lambda: sum(each.mod_revision > revision for each in self.client.scan("out/")) == 6)
 
 
 @pytest.fixture(params=RECIPE_KINDS)
-def site(request, cluster_of_kind, raftkv_namespace):
+def team(request, cluster_of_kind, raftkv_namespace):
     address = url(cluster_of_kind(request.param))
     with Client(address, namespace=raftkv_namespace, timeout=60) as client:
-        yield (site := Site(client, address, raftkv_namespace))
-        for process in site.processes:
+        yield (team := ShardWorkers(client, address, raftkv_namespace))
+        for process in team.processes:
             process.kill()
             process.wait()
 
 
-def test_no_former_owner_writes_after_a_freeze_or_a_kill(site):
-    with site.client.watch("out/", prefix=True) as watch:
-        first, *others = [site.start(style, ttl=3) for style in ("asyncio", *STYLES)]
-        site.settle(first, *others)
+def test_no_former_owner_writes_after_a_freeze_or_a_kill(team):
+    """Two workers are frozen and wake up again, and then the third is killed. No shard's token ever decreases."""
+    with team.client.watch("out/", prefix=True) as watch:
+        first, *others = [team.start(style, ttl=3) for style in ("asyncio", *STYLES)]
+        team.settle(first, *others)
         for number, awake in ((signal.SIGSTOP, []), (signal.SIGCONT, others)):
             for each in others:
                 each.send_signal(number)
-            site.settle(first, *awake)
+            team.settle(first, *awake)
         first.kill()
-        site.settle(*others)
-        fences, last = Counter(), site.client.range("out/").revision
+        team.settle(*others)
+        fences = Counter()
+        last = team.client.range("out/").revision
         for event in watch:
             fence = int(event.value.split()[0])
             assert fence >= fences[event.key]
@@ -72,12 +83,12 @@ def test_no_former_owner_writes_after_a_freeze_or_a_kill(site):
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("style", STYLES)
-def test_a_signal_lets_the_functions_end_and_frees_the_shards(site, style, number):
-    site.settle(worker := site.start(style, ttl=600))
+def test_a_signal_lets_the_functions_end_and_frees_the_shards(team, style, number):
+    team.settle(worker := team.start(style, ttl=600))
     worker.send_signal(number)
     assert worker.wait(60) == -number
-    assert [each.text.endswith("end") for each in site.client.scan("out/")] == [True] * 6
-    assert not list(site.client.scan("feeds/"))
+    assert [each.text.endswith("end") for each in team.client.scan("out/")] == [True] * 6
+    assert not list(team.client.scan("feeds/"))
 
 
 def test_a_user_needs_only_the_prefix_of_the_task():
@@ -97,6 +108,11 @@ def test_a_user_needs_only_the_prefix_of_the_task():
 
 
 def test_a_thread_that_cleans_up_within_the_ttl_of_its_lost_shard_is_not_reported(raftkv_client, monkeypatch, caplog):
+    """The cleanup takes 1 s, which is well within the TTL.
+
+    On Python 3.11, the SDK cancels a lost block again after `REPEAT_AFTER_S`, and then logs that it runs without its
+    lock. That must not apply to a thread, which cannot be cancelled.
+    """
     monkeypatch.setattr(python311, "REPEAT_AFTER_S", 0.2)
     has_cleaned_up = threading.Event()
 

@@ -1,4 +1,8 @@
-"""Each call of a task's function gets a fresh copy of the user's context variables, and none of raftkv's."""
+"""Each call of a task's function gets a fresh copy of the user's context variables, and none of raftkv's.
+
+Each test starts a task on real nodes, with `TENANT` set to "shop" and inside a `deadline` block, which sets raftkv's
+variable `current_scope`. Every call must see "shop", and no deadline.
+"""
 
 import asyncio
 import contextvars
@@ -24,6 +28,7 @@ pytestmark = [
 
 
 def note(seen, kind, finish):
+    """Record the variables, change `TENANT`, and call `finish` from the second call on."""
     seen.append((TENANT.get(), current_scope.get()))
     TENANT.set("an earlier call")
     if len(seen) > 1:

@@ -1,4 +1,7 @@
-"""Recipes go on, or say why not: with failing work, full quotas, wrong clocks, lost rights, lost data, and at exit."""
+"""Recipes go on, or say why not: with failing work, full quotas, wrong clocks, lost rights, lost data, and at exit.
+
+`raftkv_async_client` and `raftkv_client` are clients of three real nodes, in a fresh namespace.
+"""
 
 import asyncio
 import contextlib
@@ -46,6 +49,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def client(raftkv_async_client):
+    """Return a client that raises QuotaExceeded at once, instead of waiting for space."""
     return raftkv_async_client.with_options(timeout=30, retry=Retry(wait_for_quota=False))
 
 
@@ -61,6 +65,7 @@ async def running(*coroutines):
 
 
 async def fail(queue):
+    """Take an item and fail at it. Return its text and the number of its deliveries."""
     with contextlib.suppress(ZeroDivisionError):
         async with queue.take(timeout=30) as job:
             taken = job.item.text, job.deliveries
@@ -78,9 +83,13 @@ async def test_a_failing_item_waits_and_then_becomes_a_dead_letter(client, kind)
     assert time.monotonic() - began >= 1
     with pytest.raises(LockTimeout):
         await queue.take(timeout=0).acquire()
-    assert (await queue.size(), await queue.dead_letters.size()) == (1, 1)
+    # The delayed item is still in the queue, and the failing one is a dead letter.
+    assert await queue.size() == 1
+    assert await queue.dead_letters.size() == 1
     async with queue.dead_letters.take(timeout=30) as job:
-        assert (job.item.id, job.value, job.deliveries) == (id, b"bad", 1)
+        assert job.item.id == id
+        assert job.value == b"bad"
+        assert job.deliveries == 1
 
 
 async def test_later_items_pass_one_that_waits_or_has_killed_its_consumers(client):
@@ -90,7 +99,8 @@ async def test_later_items_pass_one_that_waits_or_has_killed_its_consumers(clien
     assert await fail(queue) == ("fails", 1)
     for deliveries in (1, 2):
         job = await queue.take(timeout=30).acquire()
-        assert (job.value, job.deliveries) == (b"kills", deliveries)
+        assert job.value == b"kills"
+        assert job.deliveries == deliveries
         await client.revoke_lease((await client.get(job.key)).lease)
     assert (await queue.take(timeout=30).acquire()).value == b"good"
     assert (await queue.dead_letters.get()).text == "kills"
@@ -112,7 +122,8 @@ async def test_consumers_drain_a_queue_that_producers_keep_full(client, limit):
     async def consume():
         await is_full.wait()
         job = await queue.take().acquire()
-        await client.revoke_lease((await client.get(job.key)).lease)  # as if it had died
+        # The consumer's first claim ends as if its process had died.
+        await client.revoke_lease((await client.get(job.key)).lease)
         while True:
             async with queue.take() as job:
                 done.append(int(job.value))
@@ -129,6 +140,7 @@ async def test_consumers_drain_a_queue_that_producers_keep_full(client, limit):
 
 
 async def test_a_queue_above_its_quota_is_drained_and_leaves_no_key(client):
+    """Each item fails once, is cancelled once, and is then done, although the quota allows no further key."""
     queue = Queue(client, "q")
     for number in range(5):
         await queue.put(str(number))
@@ -146,6 +158,7 @@ async def test_a_queue_above_its_quota_is_drained_and_leaves_no_key(client):
 
 
 async def test_a_short_owner_leaves_room_for_a_long_one(client):
+    """Producers fill the quota before each claim. The space that is reserved for a claim still fits a long owner."""
     await client.quotas.set("q/", max_bytes=2000)
     queue = Queue(client, "q")
     for owner in ("a", "b" * 200):
@@ -167,12 +180,14 @@ async def test_sagas_that_have_filled_their_quota_are_run_and_can_be_deleted(cli
     async with running(saga.work()):
         assert {(await saga.wait(id, timeout=60)).status for id in started} == {"completed"}
     assert await saga.delete_finished(older_than=3600) == 0
+    # The quota of 10 keys has room for four sagas of two keys each, besides the key that is reserved for a worker.
     assert await saga.delete_finished() == len(started) == 4
     assert not await client.range("s/.saga/states/", prefix=True)
     await client.quotas.delete("s/")
 
 
 async def test_sagas_that_wait_between_attempts_leave_room_for_others(client):
+    """Three sagas fail, and wait an hour for their next attempt. A worker with one slot still completes a fourth."""
     attempts, inside = Counter(), []
 
     async def act(step):
@@ -199,10 +214,13 @@ async def test_a_saga_that_an_operator_finishes_expires_like_the_others(client):
 
     await Saga(client, "s", [Step(ask)], keep=1000).run(1)
     await Saga(client, "s").resolve(1, "done")
+    # The saga keeps the `keep` with which it was started, plus at most 10%.
     assert 1000 <= (await client.lease_info((await client.get("s/.saga/states/1")).lease)).granted_s <= 1101
 
 
 async def test_a_clock_that_is_ahead_neither_stops_the_refill_nor_repeats_it(client):
+    """Processes whose clocks differ by up to an hour share a limit of 10 tokens a second with a burst of 20."""
+
     async def spend(ahead_s):
         """Ask as a new process would."""
         limit = RateLimit(client, "api", 10, burst=20, timeout=30)
@@ -214,6 +232,7 @@ async def test_a_clock_that_is_ahead_neither_stops_the_refill_nor_repeats_it(cli
     assert 10 * sum(allowed) <= 20 + 10 * (time.monotonic() - began)
     await eventually(lambda: spend(0))
     bucket = await client.get("api/.rate-limit/bucket")
+    # The bucket's lease is the usual 600 s plus 10%, and is not extended by the wrong clocks.
     assert (await client.lease_info(bucket.lease)).granted_s <= 661
 
 
@@ -223,6 +242,7 @@ async def test_tasks_run_in_the_background_and_outlive_an_error(client, monkeypa
 
     async def work(leadership):
         calls.put_nowait(leadership.fence)
+        # This fails in the first call, which is the error that the task must outlive.
         assert task.times_led > 1
         await asyncio.Event().wait()
 
@@ -269,6 +289,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("how", ["close", "exit"])
 def test_buffered_writes_are_stored_at_the_end_or_their_loss_is_told(raftkv_client, raftkv_namespace, how):
+    """A blocking client stores its buffered writes even at the exit. An unclosed asyncio client logs their loss."""
     command = [sys.executable, "-c", WRITE_BEHIND, raftkv_client.endpoints[0], raftkv_namespace, how]
     errors = subprocess.run(command, check=True, capture_output=True, text=True).stderr
     stored = [item and item.text for item in raftkv_client.get_many(["key", "source", "async"], timeout=30)]
@@ -283,6 +304,7 @@ async def test_a_subscriber_gets_what_is_appended_while_it_catches_up(client):
     async with contextlib.aclosing(log.subscribe()) as events, asyncio.timeout(60):
         await anext(events)
         await log.append(4)
+        # The subscriber has read the first of 60 events, and gets the other 59 and the new one.
         assert [(await anext(events)).version for _ in range(60)] == list(range(2, 62))
 
 
@@ -299,17 +321,20 @@ async def test_a_subscriber_is_told_when_its_log_is_removed(client):
 
 
 async def test_nobody_keeps_what_a_wiped_cluster_has_lost(tmp_path):
+    """The only node restarts with an empty disk. A follower, a subscriber, a watch and a cache all notice that."""
     with Nodes(tmp_path, 1) as nodes:
         nodes.start("n1")
         async with AsyncClient(nodes.endpoints, timeout=60) as client:
             source = {"k": "old"}
             cache, log = Cache(client, "c", source.get, ttl=3600), EventLog(client, "l")
+            # These writes raise the revision above any that the new cluster reaches at first.
             for _ in range(20):
                 await client.put("config/colour", "old")
             await log.append("a")
             states, events, watch = follow(client, "config/"), log.subscribe(), client.watch("k")
             async with cache, watch, asyncio.timeout(100):
-                assert (await cache.get("k"), (await anext(events)).data) == ("old", "a")
+                assert await cache.get("k") == "old"
+                assert (await anext(events)).data == "a"
                 await anext(states)
                 await client.put("config/colour", "older")
                 await log.append("b")
@@ -356,6 +381,7 @@ async def test_a_user_works_on_after_losing_one_prefix_and_reads_on_without_a_qu
                 await asyncio.sleep(3.5)  # longer than a lease that is no longer renewed
 
             await mail("short")
+            # The user loses a prefix in which a call is running. The lease that it shares with `pay` must stay alive.
             async with running(mail("long")):
                 await started.wait()
                 root.auth.revoke_permission("app", "old/", prefix=True)
@@ -364,6 +390,7 @@ async def test_a_user_works_on_after_losing_one_prefix_and_reads_on_without_a_qu
             with pytest.raises(PermissionDenied, match=r"old/mail/\.once/owners/new"):
                 await mail("new")
 
+            # With its cached login, the client reads from the last node. A wrong password gets no such read.
             await client.put("app/price", "3")
             cluster.kill("followers")
             # The request timeout of a node is longer, so the call must not wait for it.

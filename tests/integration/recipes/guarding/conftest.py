@@ -1,4 +1,4 @@
-"""Caches, limits and breakers are tested on raftkv and on etcd."""
+"""Fixtures that run each test of caches, limits and breakers on real nodes of raftkv and of etcd."""
 
 from __future__ import annotations
 
@@ -19,23 +19,25 @@ from tests.support.kinds import RECIPE_KINDS
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Yield one member of etcd, which the tests of a file share."""
     with running_cluster("etcd", tmp_path_factory.mktemp("etcd"), 1) as cluster:
         yield cluster
 
 
 @pytest.fixture(params=RECIPE_KINDS)
-def cluster(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+def raftkv_or_etcd(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+    """Return three raftkv nodes, one member of etcd, or three members of etcd 3.5 with authentication."""
     return request.getfixturevalue("etcd").local if request.param == "etcd" else cluster_of_kind(request.param)
 
 
 @pytest.fixture
-def endpoints(cluster: LocalCluster) -> str:
-    return url(cluster)
+def endpoints(raftkv_or_etcd: LocalCluster) -> str:
+    return url(raftkv_or_etcd)
 
 
 @pytest.fixture
 async def start_worker(client: AsyncClient, tmp_path: Path) -> AsyncIterator[StartWorker]:
-    """Runs a function of worker.py in a process, and waits until it is ready."""
+    """Yield a function that runs a function of worker.py in a process, and waits until that process is ready."""
     started = []
 
     async def start(job: str) -> asyncio.subprocess.Process:

@@ -1,4 +1,4 @@
-"""What the tests of this folder share besides fixtures."""
+"""Marks that restrict a test to some kinds of cluster, and a wait for an expected answer."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from tests.support.kinds import ETCD_USER
 from tests.support.waiting import eventually
 
 StartWorker = Callable[[str], Awaitable[asyncio.subprocess.Process]]
-only_raftkv = pytest.mark.parametrize("cluster", ["raftkv"], indirect=True)
-three_nodes = pytest.mark.parametrize("cluster", ["raftkv", ETCD_USER], indirect=True)
+only_raftkv = pytest.mark.parametrize("raftkv_or_etcd", ["raftkv"], indirect=True)
+three_nodes = pytest.mark.parametrize("raftkv_or_etcd", ["raftkv", ETCD_USER], indirect=True)
 
 
 async def becomes(ask: Callable[[], Awaitable[object]], expected: object) -> None:
+    """Call `ask` until it returns `expected`."""
+
     async def is_expected() -> bool:
         return await ask() == expected
 

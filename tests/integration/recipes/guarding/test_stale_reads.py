@@ -1,4 +1,9 @@
-"""Reads with `max_staleness` or `min_revision`, and a service that degrades to them."""
+"""Reads with `max_staleness` or `min_revision`, and a service that degrades to them.
+
+A node answers such a read from its own state if that is recent enough. The result's `age` is an upper bound on the
+seconds for which the node may have missed writes. `raftkv_cluster` has three real nodes, and `raftkv_client` is their
+client. `blocking_client` is a client of raftkv or of etcd. `first_release` is the oldest release of raftkv.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +35,12 @@ def test_bounded_reads_see_what_they_must(blocking_client: Client) -> None:
         assert own.get("k").mod_revision == written
         assert blocking_client.range("k", max_staleness=0.05).age <= 0.05
         assert 0 <= blocking_client.get("k", min_revision=written, max_staleness=0.05).age <= 0.05
+    # An item from an ordinary read has no age, and the age plays no part in comparisons.
     assert blocking_client.get("k").age is None
     assert blocking_client.get("k") == own.get("k")
     written = own.put("k2", "").revision
     first, second = blocking_client.scan("k", page_size=1, min_revision=written, max_staleness=5)
+    # All pages of a scan have the age of its first page.
     assert 0 <= first.age == second.age <= 5
     assert own.range("k", serializable=False).age == 0
     assert own.range("k", serializable=True).age == math.inf
@@ -48,12 +55,13 @@ def test_bounded_reads_see_what_they_must(blocking_client: Client) -> None:
 @pytest.mark.slow
 @pytest.mark.failover
 def test_a_node_that_missed_a_write_does_not_hide_it(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
-    """A leader is paused and replaced. When it wakes, it still takes itself for the leader, and no other node lives."""
+    """A leader is paused and replaced. When it wakes, no other node is alive to tell it what it has missed."""
     cluster, client = raftkv_cluster, raftkv_client.with_options(timeout=30)
     client.put("k", "old")
     name = cluster.wait_leader()
     others = [each for each in cluster.names if each != name]
     with Client(cluster.endpoint(name), namespace=client.namespace, timeout=30) as direct:
+        # This read makes the node confirm that it is up to date, so that it knows its age.
         direct.get("k", max_staleness=1e-6)
         cluster.pause(name)
         cluster.wait_leader(other_than=name, timeout_s=30)
@@ -67,7 +75,8 @@ def test_a_node_that_missed_a_write_does_not_hide_it(raftkv_cluster: LocalCluste
         assert found.age >= began - acknowledged
         with pytest.raises(Unavailable):
             direct.get("k", max_staleness=began - acknowledged, timeout=0.3)
-        cluster.restart(name, wait=False)  # now it does not know its age
+        # After a restart, the node does not know its age, so it serves no read with `max_staleness`.
+        cluster.restart(name, wait=False)
         direct.get("k", serializable=True)
         with pytest.raises(Unavailable):
             direct.get("k", max_staleness=3600, timeout=0.3)
@@ -81,6 +90,7 @@ def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raft
     client = raftkv_client.with_options(timeout=30)
     client.put("k", "old")
     client.put("k2", "old")
+    # Find the node to which the client sends its stale reads, and cut that node off from its peers.
     asked = client.call(RANGE, RangeRequest(key=b"k", max_staleness_us=1), RoutingPurpose.STALE_READ).header.member_id
     name = next(member.name for member in client.cluster.members() if member.id == asked)
     raftkv_cluster.inject("partition", name)
@@ -91,8 +101,10 @@ def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raft
         with Client(raftkv_cluster.endpoint(name), namespace=client.namespace, timeout=30) as direct:
             missed_s = time.monotonic() - acknowledged
             found = direct.range("", prefix=True, max_staleness=3600)
-            assert (found.items[0].text, found.age >= missed_s) == ("old", True)
+            assert found.items[0].text == "old"
+            assert found.age >= missed_s
             items = [*found, direct.get("k", max_staleness=3600), *direct.scan("k", page_size=1, max_staleness=3600)]
+            # Both keys by range, "k" by get, and both keys by scan are old, and say so.
             assert [(item.text, item.age >= missed_s) for item in items] == [("old", True)] * 5
             with pytest.raises(Unavailable):
                 direct.get("k", min_revision=client.revision, timeout=0.3)
@@ -102,6 +114,7 @@ def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raft
 
 @pytest.mark.slow
 def test_a_service_degrades_while_the_majority_is_dead(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+    """The linearizable read in `age` has the age 0. Its fallback reads from the last node, with an age above 0."""
     client, mode = raftkv_client, SafeMode("prices", healthy=0.3, probe_every=0.1, on=Unavailable)
 
     @mode.fallback(lambda: client.range("k", max_staleness=3600, timeout=30).age)
@@ -114,7 +127,8 @@ def test_a_service_degrades_while_the_majority_is_dead(raftkv_cluster: LocalClus
 
     for endpoint in client.endpoints:
         with Client(endpoint, timeout=30) as direct:
-            direct.get("k", max_staleness=1e-6)  # a node that has just started does not know its age yet
+            # A node that has just started does not know its age until such a read.
+            direct.get("k", max_staleness=1e-6)
     leader = raftkv_cluster.wait_leader()
     dead = [leader, next(name for name in raftkv_cluster.names if name != leader)]
     for name in dead:
@@ -131,11 +145,13 @@ def test_a_service_degrades_while_the_majority_is_dead(raftkv_cluster: LocalClus
 def test_older_nodes_answer_linearizably_or_not_at_all(
     raftkv_cluster_factory: Callable[..., LocalCluster], first_release: Release
 ) -> None:
+    """The first release does not know `max_staleness`, so it must treat the read as one that needs a quorum."""
     cluster = raftkv_cluster_factory(nodes=2, command=first_release.command)
     with Client(cluster.endpoints, consistency="serializable", timeout=30) as client:
         written = client.put("k", "v").revision
         found = client.range("k", max_staleness=3600)
-        assert (found.revision, found.age) == (written, 0)
+        assert found.revision == written
+        assert found.age == 0
         cluster.kill("leader")
         with pytest.raises(Unavailable):
             client.get("k", max_staleness=3600, timeout=0.5)

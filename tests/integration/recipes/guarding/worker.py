@@ -1,4 +1,4 @@
-"""Processes that the tests kill. Arguments: a function of this file, endpoints, a namespace, and a folder."""
+"""Worker processes that the tests kill: `worker.py FUNCTION ENDPOINTS NAMESPACE FOLDER`."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ def wait_for_death() -> None:
 
 
 def write_source(client: Client, folder: Path) -> None:
+    """Write "new" to the source of the cache "files", and hang before the change is announced."""
+
     def store(key: str, value: object) -> None:
         (folder / key).write_text(str(value))
         wait_for_death()
@@ -41,6 +43,7 @@ def open_breaker(client: Client, folder: Path) -> None:
 
 
 def spend(client: Client, folder: Path) -> None:
+    """Spend tokens as fast as the limit allows, and log when each allowed call began and ended."""
     limit = RateLimit(client, "api", RATE, burst=BURST)
     with (folder / f"{os.getpid()}.spent").open("w", buffering=1) as log:
         print("ready", flush=True)

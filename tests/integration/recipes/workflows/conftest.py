@@ -1,4 +1,4 @@
-"""The tests of once, sagas, event logs and ids run on three nodes of raftkv, and again on three of each etcd."""
+"""Fixtures that run each test of `once`, sagas, event logs and IDs on three real nodes of raftkv and of etcd."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from tests.support.kinds import RECIPE_KINDS
 
 
 @pytest.fixture(params=RECIPE_KINDS)
-def cluster(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+def raftkv_or_etcd(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+    """Return three nodes of raftkv, of etcd, or of etcd 3.5 with authentication."""
     return cluster_of_kind(request.param)
 
 
 @pytest.fixture
-def endpoints(cluster: LocalCluster) -> str:
-    return url(cluster)
+def endpoints(raftkv_or_etcd: LocalCluster) -> str:
+    return url(raftkv_or_etcd)

@@ -1,4 +1,8 @@
-"""Work that blocks its event loop for longer than `ttl` is still running, so it keeps its claim."""
+"""Work that blocks its event loop for longer than `ttl` is still running, so it keeps its claim.
+
+A thread renews the leases of `once`, sagas, queue items and a cache's writers while the loop is blocked. The tests run
+on three real raftkv nodes, and again on real etcd. `PREFIX` is the prefix that the user on etcd may use.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ TTL_S = 6
 
 
 async def test_claims_outlast_a_blocked_loop_and_a_plain_lock_does_not(endpoints: str) -> None:
+    """A step blocks the loop for two TTLs, and then writes under the guards of its saga, `once` call and item."""
     namespace, runs = f"{PREFIX}{uuid.uuid4()}/", []
     async with AsyncClient(endpoints, namespace=namespace, timeout=30) as client:
 
@@ -39,14 +44,20 @@ async def test_claims_outlast_a_blocked_loop_and_a_plain_lock_does_not(endpoints
         async with queue.take(ttl=TTL_S) as claim:
             await lock.acquire()
             await work("id")
-            await asyncio.sleep(TTL_S)  # the client's own renewals have taken over again
-        assert (len(runs), await client.get("written") is not None) == (1, True)
+            # The claim lasts for another TTL, so the client's own renewals have taken over again.
+            await asyncio.sleep(TTL_S)
+        assert len(runs) == 1
+        assert await client.get("written") is not None
         with pytest.raises(LockLost):
             lock.check()
 
 
 async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, caplog) -> None:
-    """Three clients sit through one block. Only the last is inside the deadline when it makes its claim."""
+    """Three clients each hold a cache's marker under a lease, while the loop is blocked for longer than the TTL.
+
+    The renewing thread must ignore the first client's tiny timeout, the second one's asyncio interceptor, and the
+    deadline inside which the third has made its claim.
+    """
     limits = {
         "timeout": {"timeout": 1e-6, "retry": None},
         "interceptors": {"interceptors": [Passing()]},
@@ -61,9 +72,11 @@ async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, c
                 stack.enter_context(block)
             cache = Cache(clients[limit], "cache", asyncio.sleep, writer_ttl=TTL_S)
             await stack.enter_async_context(cache.changing("key"))
+        # The deadline has passed while the loop is blocked.
         block.end = 0
         time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
         block.end = math.inf
+        # The markers must also stay once the loop runs again.
         for _ in range(200):
             for limit, client in clients.items():
                 assert await client.range("cache/.cache/changing/", prefix=True), limit
@@ -77,5 +90,7 @@ def is_about_an_earlier_channel(record: logging.LogRecord) -> bool:
 
 
 class Passing(grpc.aio.UnaryUnaryClientInterceptor):
+    """An interceptor that changes nothing."""
+
     async def intercept_unary_unary(self, continuation, details, request):
         return await continuation(details, request)

@@ -1,4 +1,8 @@
-"""Work that is already done is not lost to a deadline, or to a cancellation just before the client closes."""
+"""Work that is already done is not lost to a deadline, or to a cancellation just before the client closes.
+
+The tests run on three real raftkv nodes, and again on real etcd. All clients of a test share a fresh namespace. Setting
+`block.end = 0` makes a deadline pass at once, after which ordinary calls raise TimeIsUp.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ def test_a_job_can_be_marked_done_after_the_deadline(blocking_client: Client) ->
     with block, queue.take() as job:
         block.end = 0
         job.done(Put("result", "ok"))
-    assert (queue.size(), blocking_client.get("result").text) == (0, "ok")
+    assert queue.size() == 0
+    assert blocking_client.get("result").text == "ok"
 
 
 def test_invalidations_are_sent_after_the_deadline(blocking_client: Client) -> None:
@@ -29,10 +34,13 @@ def test_invalidations_are_sent_after_the_deadline(blocking_client: Client) -> N
         block.end = 0
         cache.invalidate("k")
         cache.invalidate_all()
+    # Each kind of invalidation has written its key.
     assert [item.key for item in blocking_client.scan("c/")] == [b"c/.cache/changed", b"c/.cache/cleared"]
 
 
 async def test_close_stores_the_answer_of_a_cancelled_call(client: AsyncClient, other: AsyncClient) -> None:
+    """The caller is cancelled just after its function has returned. A later call still gets that function's answer."""
+
     async def first_run(id: int) -> str:
         asyncio.get_running_loop().call_soon(calling.cancel)
         return "first"
@@ -50,6 +58,7 @@ async def test_close_stores_the_answer_of_a_cancelled_call(client: AsyncClient, 
 async def test_a_step_that_finishes_after_the_deadline_runs_once(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # After the deadline, a saga has only 1 s to store a finished step, which a busy machine could miss.
     monkeypatch.setattr("raftkv.recipes.workflows.saga.execution.STORE_RESULT_WAIT_S", 30)
     attempts = []
 
@@ -61,4 +70,5 @@ async def test_a_step_that_finishes_after_the_deadline_runs_once(
     await saga.start(1)
     with contextlib.suppress(TimeIsUp), deadline(0.5, interrupt=True):
         await saga.run(1)
-    assert ((await saga.run(1)).status, len(attempts)) == ("completed", 1)
+    assert (await saga.run(1)).status == "completed"
+    assert len(attempts) == 1

@@ -1,4 +1,9 @@
-"""SDK calls and recipes that are interrupted by a plain `with deadline`, a cancellation or a signal."""
+"""SDK calls and recipes that are interrupted by a `deadline` block, a cancellation or a signal.
+
+With `interrupt=True`, a call inside the block raises TimeIsUp when the deadline passes. Setting `block.end = 0` makes
+it pass at once. The tests run on three real raftkv nodes, and again on real etcd. `client`, `other` and
+`blocking_client` share a fresh namespace. A client sends its transactions through `commit`, which some tests wrap.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ def test_calls_to_a_silent_server_end_at_the_deadline() -> None:
         ):
             with pytest.raises(TimeIsUp), deadline(0.03, interrupt=True):
                 call()
+        # A call's own timeout still applies inside a longer deadline.
         with pytest.raises(DeadlineExceeded), deadline(3600, interrupt=True):
             client.get("k", timeout=0.01)
 
@@ -47,6 +53,7 @@ def test_waits_end_at_the_deadline(blocking_client: Client) -> None:
         for wait in (blocking_client.lock("l").acquire, lambda: list(watch), blocking.Queue(blocking_client, "q").get):
             with pytest.raises(TimeIsUp), deadline(0.1, interrupt=True):
                 wait()
+        # The watch is still usable after its interrupted wait.
         blocking_client.put("k", "v")
         assert watch.get().value == b"v"
 
@@ -59,13 +66,16 @@ def test_keepalives_and_cleanup_ignore_the_deadline(blocking_client: Client) -> 
             block.end, first_expiry = 0, lease.deadline
             with pytest.raises(TimeIsUp):
                 blocking_client.put("k", "late")
+            # The lease is renewed after the deadline.
             while lease.deadline == first_expiry:
                 lease.check()
                 time.sleep(0.02)
+    # The lock was released and the item was marked as done after the deadline.
     assert blocking_client.range("", prefix=True).items == ()
 
 
 async def test_a_wait_that_outlives_its_block_continues(client: AsyncClient) -> None:
+    """Tasks that were started in a deadline block are not interrupted by that deadline after the block has ended."""
     saga = Saga(client, "s", [Step(lambda _: asyncio.sleep(0.4), name="w")])
     async with client.watch("k") as watch:
         with pytest.MonkeyPatch.context() as patch:
@@ -87,6 +97,7 @@ async def test_a_wait_that_outlives_its_block_continues(client: AsyncClient) -> 
 async def test_a_step_that_fails_at_the_deadline_keeps_its_attempt(
     client: AsyncClient, blocking_client: Client, in_thread: bool
 ) -> None:
+    """`time_left` raises TimeIsUp in the step. That does not use up its only attempt, so a later run completes."""
     block = deadline(3600, interrupt=True)
 
     def expire(_: StepAttempt) -> None:
@@ -123,12 +134,14 @@ async def test_a_cancelled_get_puts_its_item_back(client: AsyncClient, other: As
     getting = asyncio.create_task(Queue(client, "q").get())
     with pytest.raises(asyncio.CancelledError):
         await getting
+    # The close waits until the item is back in its old place.
     await client.close()
     assert await queue.size() == 2
     assert [(await queue.get()).id for _ in ids] == ids
 
 
 def test_an_interrupted_thread_puts_its_item_back(blocking_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C arrives after the item was removed, but before the blocking `get` has returned it."""
     queue, result = blocking.Queue(blocking_client, "q"), loop_thread._Call.result
     queue.put("job")
 
@@ -174,4 +187,5 @@ def test_calls_of_a_thread_are_interrupted_only_on_request(blocking_client: Clie
     retry(timeout=0.5)(put_late)("late")
     with pytest.raises(TimeIsUp):
         retry(timeout=0.5, interrupt=True)(put_late)("interrupted")
-    assert (blocking_client.get("late") is not None, blocking_client.get("interrupted")) == (True, None)
+    assert blocking_client.get("late") is not None
+    assert blocking_client.get("interrupted") is None

@@ -1,4 +1,14 @@
-"""`once`: repetitions, concurrent callers, late results, lost answers and cancellations."""
+"""`once`: repetitions, concurrent callers, late results, lost answers and cancellations.
+
+A call first *claims* its ID in one transaction, under its worker's lease. It then runs the function, and stores the
+answer together with the buffered writes in a second transaction. With `wait_until_stored=False`, it returns an *early
+answer* before that. Transactions go through `client.commit`, which some tests wrap.
+
+The tests run on three real raftkv nodes, and again on real etcd. `client` and `other` are two asyncio clients that
+share a fresh, empty namespace. `expire_owners` revokes the leases under which workers own their work, without telling
+the workers. After `lose_answers(client)`, each transaction that writes is executed, but raises OutcomeUnknown the first
+time. `running(coroutine)` runs the coroutine during a block, and cancels it at the end.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +32,10 @@ pytestmark = pytest.mark.integration
 
 
 class Work:
-    """A function that counts its runs and writes a key. With `held`, its first run waits for `go`."""
+    """A function that returns the number of its run, and writes that number to `effect/<id>`.
+
+    With `held`, its first run waits for `go`.
+    """
 
     def __init__(self, *, held: bool = False) -> None:
         self.runs = 0
@@ -39,6 +52,7 @@ class Work:
 
 
 async def effects(client: AsyncClient) -> list[tuple[str, int]]:
+    """Return the run that has written each ID's key, and how often that key was written."""
     return [(item.text, item.version) for item in await client.range("effect/", prefix=True)]
 
 
@@ -60,11 +74,13 @@ async def test_only_so_many_answers_share_a_lease(client: AsyncClient, monkeypat
     call = once(client, key="id")(Work().do)
     await asyncio.gather(*(call(id) for id in range(12)))
     keys_by_lease = Counter(item.lease for item in await client.range("", prefix=True) if item.lease)
-    assert (keys_by_lease.total(), max(keys_by_lease.values())) == (12, 4)
+    assert keys_by_lease.total() == 12
+    assert max(keys_by_lease.values()) == 4
 
 
 async def test_only_so_many_running_calls_share_a_lease(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.coordination.expiry.KEYS_MAX", 4)
+    # The twelve calls and the test meet twice, so that the test sees all twelve claims.
     all_running = asyncio.Barrier(13)
 
     @once(client, key="id")
@@ -120,6 +136,7 @@ async def test_it_costs_one_round_trip_more_than_the_functions_write(
     calls, real = [], ClientContext.call
     monkeypatch.setattr(ClientContext, "call", lambda *args, **kwargs: calls.append(args) or real(*args, **kwargs))
     await call("a")
+    # The first call makes the claim and the store. A repeated call gets the answer from its attempt to claim.
     assert len(calls) == 2
     await call("a")
     assert len(calls) == 3
@@ -163,6 +180,12 @@ async def test_an_early_answer_costs_one_round_trip_and_close_stores_it(
 
 @pytest.mark.parametrize("reason", ["default", "write", "require", "overdue renewal"])
 async def test_when_the_caller_waits_for_the_store(client: AsyncClient, reason: str) -> None:
+    """A call returns only after both transactions by default, and whenever an early answer would be unsafe.
+
+    An early answer is unsafe if the function has buffered a write or a condition, or if half of the lease's TTL has
+    passed without a renewal.
+    """
+
     @once(client, key="id", ttl=600, **({} if reason == "default" else {"wait_until_stored": False}))
     async def work(id: str) -> None:
         if reason == "write":
@@ -237,6 +260,10 @@ async def test_lost_answers_repeat_nothing(client: AsyncClient) -> None:
 async def test_a_cancelled_caller_neither_blocks_the_id_nor_loses_finished_work(
     client: AsyncClient, other: AsyncClient, transaction: int
 ) -> None:
+    """The caller is cancelled after its claim (1), or just before it stores its answer (2).
+
+    In both cases, the next caller gets the answer of the first run, so the function has run exactly once.
+    """
     work, commit, sent = Work(), client.commit, []
 
     async def cancelling(*args: Any, **options: Any) -> object:
@@ -262,6 +289,7 @@ async def test_an_error_or_a_failed_condition_frees_the_id_and_writes_nothing(cl
     async def divide(divisor: int) -> float:
         current_attempt().hold(await client.lock("l").acquire())
         current_attempt().write(Put("effect/", str(divisor)))
+        # The required condition is false only for the divisor 1. Each call must also have released the lock.
         current_attempt().require(Key("absent").version == int(divisor == 1))
         return 1 / divisor
 
@@ -281,6 +309,7 @@ async def test_an_answer_that_cannot_be_stored_does_not_repeat_the_work(client: 
     async def work(id: str) -> object:
         return answers.pop()
 
+    # A second run would find the list empty, and raise IndexError instead.
     for _ in range(2):
         with pytest.raises(InvalidRequest, match="is done, but"):
             await work("a")
@@ -295,12 +324,14 @@ async def test_answers_expire_and_ids_are_checked(client: AsyncClient) -> None:
         with pytest.raises(ConfigError, match="key: an id"):
             await call(bad)
     lease = (await client.get("n/.once/answers/a")).lease
+    # An answer is kept for `keep` seconds, plus at most 10%.
     assert 1000 <= (await client.lease_info(lease)).remaining_s <= 1101
     await client.revoke_lease(lease)
     assert [await call("a", 6), await call("a", 6)] == [2, 2]
 
 
 def test_threads(blocking_client: Client) -> None:
+    """The blocking `once` runs the function in the caller's thread, and once for each ID."""
     runs = []
 
     @blocking.once(blocking_client, key="id", codec=pickle)
@@ -310,6 +341,7 @@ def test_threads(blocking_client: Client) -> None:
         current_attempt().hold(blocking_client.lock("l").acquire())
         return {id}
 
+    # A call that fails frees its ID.
     with pytest.raises(AssertionError):
         work(0, 0)
     with ThreadPoolExecutor(8) as threads:

@@ -1,4 +1,14 @@
-"""`Saga`: what is done and undone after each kind of failure, takeovers, and the list for people."""
+"""`Saga`: what is done and undone after each kind of failure, takeovers, and the list of stuck sagas.
+
+A step's buffered writes are committed only if the step succeeds. After a failure, the completed steps are compensated
+in reverse order. An `external` step may have had an effect although it raised, so it is compensated too, unless it
+raised StepRefused. A saga is *stuck* if it needs a person.
+
+The tests run on three real raftkv nodes, and again on real etcd. `client` and `other` are two asyncio clients that
+share a fresh, empty namespace. `expire_owners` revokes the leases under which workers own their work, without telling
+the workers. After `lose_answers(client)`, each transaction that writes is executed, but raises OutcomeUnknown the first
+time. `running(coroutine)` runs the coroutine during a block, and cancels it at the end.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +28,11 @@ pytestmark = pytest.mark.integration
 
 
 class Script:
-    """The steps a, b and c, with the compensations A, B and C. Each first raises, or waits for, what it was given."""
+    """The steps a, b and c, with the compensations A, B and C, each of which has two attempts.
+
+    `faults` gives a function the errors that its first calls raise, or the events for which they wait. A function
+    writes its name to a key, and returns its name followed by the names of the steps that have results.
+    """
 
     def __init__(self, **faults: list[Exception | asyncio.Event]) -> None:
         self.faults = faults
@@ -45,7 +59,7 @@ class Script:
 
 
 async def effects(client: AsyncClient) -> str:
-    """The committed functions in their order, each as often as it was committed."""
+    """Return the names of the committed functions in their order, each as often as it was committed."""
     return "".join(item.text * item.version for item in await client.range("effect/", prefix=True, sort="create"))
 
 
@@ -65,10 +79,13 @@ async def effects(client: AsyncClient) -> str:
 async def test_what_follows_a_failure(
     client: AsyncClient, faults: Any, options: Any, status: str, committed: str
 ) -> None:
+    """A saga with these `faults` and `options` ends with `status`, and has committed the functions in `committed`."""
     saga = Script(**{name: list(each) for name, each in faults.items()}).saga(client, **options)
     state = await saga.run("x/ü", {"n": 1})
     assert state == await saga.run("x/ü") == await saga.state("x/ü") == await saga.wait("x/ü")
-    assert (state.status, state.data, await effects(client)) == (status, {"n": 1}, committed)
+    assert state.status == status
+    assert state.data == {"n": 1}
+    assert await effects(client) == committed
     assert await saga.stuck() == ((state,) if status == "stuck" else ())
     assert not await client.range("s/.saga/work/open/", prefix=True)
 
@@ -77,6 +94,7 @@ async def test_what_follows_a_failure(
 async def test_another_worker_carries_on_and_the_first_ones_writes_are_refused(
     client: AsyncClient, other: AsyncClient, where: str
 ) -> None:
+    """The first worker hangs in step b or in its compensation, and loses its lease. Another one finishes the saga."""
     go = asyncio.Event()
     script = Script(c=[StepRefused("no")], **{where: [go]})
     first = asyncio.create_task(script.saga(client).run(1))
@@ -86,9 +104,14 @@ async def test_another_worker_carries_on_and_the_first_ones_writes_are_refused(
         state = await Saga(other, "s").wait(1)
     go.set()
     assert await first == state
-    assert (await effects(client), state.error, state.results) == ("abBA", "no", {"a": "a", "b": "ba"})
+    assert await effects(client) == "abBA"
+    assert state.error == "no"
+    assert state.results == {"a": "a", "b": "ba"}
     assert [entry.step for entry in state.history if entry.event == "resumed"] == ["b"]
-    assert (len(script.calls), len(set(script.calls)), len({id for _, id in script.calls})) == (6, 5, 5)
+    # a, b, c, B and A were called, each with an action ID of its own. The repeated function kept its ID.
+    assert len(script.calls) == 6
+    assert len(set(script.calls)) == 5
+    assert len({id for _, id in script.calls}) == 5
 
 
 async def test_lost_answers_repeat_nothing(client: AsyncClient) -> None:
@@ -96,7 +119,8 @@ async def test_lost_answers_repeat_nothing(client: AsyncClient) -> None:
     saga = (script := Script()).saga(client, "a")
     assert [await saga.start(1), await saga.start(1)] == [True, False]
     assert (await saga.run(1)).status == "completed"
-    assert (await effects(client), len(script.calls)) == ("a", 1)
+    assert await effects(client) == "a"
+    assert len(script.calls) == 1
 
 
 @pytest.mark.parametrize(("decision", "committed"), [("retry", "abc"), ("done", "ac"), ("compensate", "aA")])
@@ -105,10 +129,13 @@ async def test_a_person_decides(client: AsyncClient, decision: Any, committed: s
     async with running(script.saga(client).work()):
         await script.saga(client).run(1)
         (state,) = await desk.stuck()
-        assert (state.step, state.history[-1].detail, state.action_id) == ("b", "fraud?", script.calls[-1][1])
+        assert state.step == "b"
+        assert state.history[-1].detail == "fraud?"
+        assert state.action_id == script.calls[-1][1]
         await desk.resolve(1, decision, note="asked")
         assert f"{decision}: asked" in [entry.detail for entry in (await desk.wait(1)).history]
-    assert (await effects(client), await desk.stuck()) == (committed, ())
+    assert await effects(client) == committed
+    assert await desk.stuck() == ()
     with pytest.raises(ConditionFailed, match="no stuck saga"):
         await desk.resolve(1, decision)
 
@@ -122,12 +149,14 @@ async def test_a_step_at_which_every_worker_dies_goes_to_a_person(client: AsyncC
 
 
 async def test_what_cannot_be_stored_goes_to_a_person(client: AsyncClient) -> None:
+    """One step returns a set, which is not JSON, and the other writes one key twice in a transaction."""
     for id, action in enumerate((lambda _: {1}, lambda step: step.write(Put("k"), Put("k")))):
         state = await Saga(client, "s", [Step(action, name="a")]).run(id)
         assert "cannot be stored" in state.history[-1].detail
 
 
 async def test_a_saga_keeps_its_steps_when_the_code_changes(client: AsyncClient) -> None:
+    """A saga runs the steps with which it was started. A worker that lacks one of them leaves the saga alone."""
     old, new = Script().saga(client, "ac"), Script().saga(client, "abc")
     await old.start(1)
     await new.run(1)
@@ -152,14 +181,18 @@ async def test_a_step_runs_again_when_what_it_read_has_changed(client: AsyncClie
     await asyncio.gather(*map(one.start, range(12)))
     async with running(one.work(concurrency=3)), running(two.work()) as working:
         await asyncio.gather(*map(one.wait, range(12)))
+        # Closing its client ends a worker without an error.
         await other.close()
         await working
     assert (await client.get("n")).text == "12"
     assert [state.status async for state in one.states()] == ["completed"] * 12
+    # A finished saga has a lease, so that it expires after `keep`.
     assert (await client.get("s/.saga/states/0")).lease
 
 
 async def test_cancellations_inside_a_step_do_not_end_the_worker(client: AsyncClient) -> None:
+    """The step of saga 0 has a failing TaskGroup, and that of saga 1 raises CancelledError. Both count as failures."""
+
     async def fail() -> None:
         raise OSError
 
@@ -177,6 +210,11 @@ async def test_cancellations_inside_a_step_do_not_end_the_worker(client: AsyncCl
 
 
 def test_threads_finish_their_step_when_they_are_stopped(blocking_client: Client) -> None:
+    """A worker that is stopped during the first step stores its result, and does not begin the second.
+
+    `run` then executes the second step in the calling thread. It passes KeyboardInterrupt on, and retries after
+    StopIteration.
+    """
     entered, go = threading.Event(), threading.Event()
     errors = [StopIteration(), KeyboardInterrupt()]
 
@@ -196,6 +234,7 @@ def test_threads_finish_their_step_when_they_are_stopped(blocking_client: Client
         saga.start(1)
         entered.wait(60)
         saga.stop()
+        # This call gives the stop time to reach the client's event loop.
         saga.state(1)
         go.set()
         working.result()
@@ -205,6 +244,10 @@ def test_threads_finish_their_step_when_they_are_stopped(blocking_client: Client
 
 
 def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(blocking_client: Client) -> None:
+    """The caller's deadline passes during the first step, so `time_left` would raise in any later function.
+
+    That must use up no attempt of the second step or of the compensation.
+    """
     limit = deadline(3600)
 
     def use_up_the_time(_: StepAttempt) -> None:
@@ -222,4 +265,5 @@ def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(blocking_client: C
 def test_a_compensation_that_nothing_awaits_does_not_count_as_done(blocking_client: Client) -> None:
     step = Step(lambda _: 1 / 0, lambda _: asyncio.sleep(0), name="a", external=True, attempts=1)
     state = blocking.Saga(blocking_client, "s", [step]).run(1)
-    assert (state.status, "returned a coroutine" in state.history[-1].detail) == ("stuck", True)
+    assert state.status == "stuck"
+    assert "returned a coroutine" in state.history[-1].detail

@@ -1,6 +1,7 @@
-"""A worker process for test_kills.py: `worker.py ENDPOINTS NAMESPACE`. It uses the recipes for threads.
+"""A worker process for test_kills.py: `worker.py ENDPOINTS NAMESPACE`. It uses the blocking recipes.
 
-All workers send the requests 0, 1, 2 and so on. Each prints its answers, and new ids, as lines of JSON.
+All workers send the requests 0, 1, 2 and so on. After each, a worker prints the request's number, its answer and a new
+ID as a line of JSON.
 """
 
 from __future__ import annotations
