@@ -70,10 +70,8 @@ def leftovers(store: Store) -> list[bytes]:
 
 @pytest.mark.parametrize("kind", EXCLUSIVE)
 async def test_waiters_hold_in_the_order_in_which_they_came(kind: str, make: Make) -> None:
-    await prepare(make(), kind)
-    if kind == "claim":
-        for _ in range(4):
-            await Queue(make(), "x").put("job")
+    """Five waiters line up behind a holder, or at an empty queue, before any of them can proceed."""
+    holder = None if kind == "claim" else await KINDS[kind](make()).acquire()
     order: list[int] = []
 
     async def work(number: int) -> None:
@@ -85,6 +83,13 @@ async def test_waiters_hold_in_the_order_in_which_they_came(kind: str, make: Mak
         for number in range(5):
             group.create_task(work(number))
             await quiet()
+        assert order == []
+        if holder is None:
+            for _ in range(5):
+                await Queue(make(), "x").put("job")
+                await quiet()
+        else:
+            await holder.release()
     assert order == list(range(5))
 
 
