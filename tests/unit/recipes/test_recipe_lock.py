@@ -586,14 +586,19 @@ async def test_parties_come_and_go_together_with_few_reads(make: Make) -> None:
     parties = 20
     clients = [make() for _ in range(parties)]
     inside = 0
+    finished = 0
 
     async def take_part(client: CountingClient) -> None:
-        nonlocal inside
+        nonlocal inside, finished
         async with DoubleBarrier(client, "x", parties):
             inside += 1
             await quiet(10)
             assert inside == parties
-        assert inside == parties
+            # One party stays longer, and the others must wait for it when they leave.
+            if client is clients[0]:
+                await quiet(500)
+            finished += 1
+        assert finished == parties
 
     async with asyncio.timeout(20), asyncio.TaskGroup() as group:
         for client in clients:
