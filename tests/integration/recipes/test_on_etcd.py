@@ -200,9 +200,12 @@ async def test_queues_counters_barriers_leader_tasks_and_registries_work(
 
 
 async def test_keys_are_followed_and_scheduled_times_are_done_once(client: AsyncClient, other: AsyncClient) -> None:
+    """Two tasks write a key for each scheduled time, and a follower sees those keys in order across a compaction."""
+    ran: list[str] = []
     times: list[str] = []
 
     async def work(run: ScheduledRun) -> None:
+        ran.append(run.time.isoformat())
         await client.put(f"ran/{run.time.isoformat()}", "", if_absent=True, guards=[run.guard])
 
     tasks = [asyncio.create_task(ScheduledTask(mine, "job", work, every=0.2).run()) for mine in (client, other)]
@@ -217,3 +220,4 @@ async def test_keys_are_followed_and_scheduled_times_are_done_once(client: Async
         task.cancel()
     await asyncio.wait(tasks)
     assert times == sorted(set(times))
+    assert ran == sorted(set(ran))
