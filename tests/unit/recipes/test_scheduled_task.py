@@ -190,6 +190,7 @@ async def test_a_key_with_another_value_is_not_overwritten(make: Make, clock: Cl
         with pytest.raises(ConditionFailed) as caught:
             await task
     assert caught.value.code == "NOT_A_TIME"
+    assert (await make().get(KEY)).text == "yesterday"
 
 
 async def test_a_time_in_the_future_is_reported(make: Make, clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
