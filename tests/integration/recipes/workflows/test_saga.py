@@ -145,13 +145,16 @@ async def test_a_step_at_which_every_worker_dies_goes_to_a_person(client: AsyncC
     for _ in range(TAKEOVERS_MAX):
         async with running(script.saga(client).run(1)):
             await script.waiting.get()
-    assert "workers have died" in (await script.saga(client).run(1)).history[-1].detail
+    state = await script.saga(client).run(1)
+    assert state.status == "stuck"
+    assert "workers have died" in state.history[-1].detail
 
 
 async def test_what_cannot_be_stored_goes_to_a_person(client: AsyncClient) -> None:
     """One step returns a set, which is not JSON, and the other writes one key twice in a transaction."""
     for id, action in enumerate((lambda _: {1}, lambda step: step.write(Put("k"), Put("k")))):
         state = await Saga(client, "s", [Step(action, name="a")]).run(id)
+        assert state.status == "stuck"
         assert "cannot be stored" in state.history[-1].detail
 
 
