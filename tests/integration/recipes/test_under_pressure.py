@@ -378,7 +378,8 @@ async def test_a_user_works_on_after_losing_one_prefix_and_reads_on_without_a_qu
             @once(client, key="id", name="app/pay", ttl=3)
             async def pay(id):
                 runs.append(id)
-                await asyncio.sleep(3.5)  # longer than a lease that is no longer renewed
+                # The call lasts longer than its lease would without renewals.
+                await asyncio.sleep(3.5)
 
             await mail("short")
             # The user loses a prefix in which a call is running. The lease that it shares with `pay` must stay alive.

@@ -148,7 +148,8 @@ class Shop:
 
 @pytest.fixture
 def shop(virtual):
-    virtual.loop.get_task_factory = lambda: None  # anyio asks for it
+    # anyio calls this method, which the virtual event loop lacks.
+    virtual.loop.get_task_factory = lambda: None
     shop = Shop(virtual)
     yield shop
     virtual.run(shop.client.close())

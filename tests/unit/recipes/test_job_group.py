@@ -73,7 +73,8 @@ async def test_only_running_jobs_stay_reserved(virtual, caplog):
         async with JobGroup(client, "g", owner="new") as new:
             await old.resign("it is exiting")
             await leading(new)
-            await asyncio.sleep(25)  # longer than the lease
+            # The reservation must last for longer than the TTL of a lease.
+            await asyncio.sleep(25)
             assert new.reserved("long/job") == 1
             assert new.reserved("short") == 0
             job = await Jobs(client).get("g/long%2Fjob")

@@ -44,7 +44,8 @@ class JobDeployment:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        cluster.run(cluster.start(bcrypt_cost=4, tick_ms=250, heartbeat_ms=250, election_ms=1250))  # fewer ticks
+        # Long Raft timings save ticks.
+        cluster.run(cluster.start(bcrypt_cost=4, tick_ms=250, heartbeat_ms=250, election_ms=1250))
         self.client = cluster.client()
         self.jobs = Jobs(self.client)
         self.ran = []

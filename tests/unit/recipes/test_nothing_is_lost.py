@@ -243,7 +243,8 @@ async def test_readers_notice_a_log_that_was_begun_again(make):
     """
     client = make()
     log = recipes.EventLog(client, "cart", codec=Json(Receipt))
-    for cents in range(20):  # more than one page
+    # These events fill more than one page, so the reader below has to read again after the log's deletion.
+    for cents in range(20):
         await log.append(Receipt(cents))
     reader = log.read()
     saved = await anext(reader)

@@ -247,7 +247,8 @@ async def test_clones_share_their_leases(client: AsyncClient) -> None:
     leases_before = await leases()
     for number in range(5):
         await once(client.with_options(timeout=40).with_options(), key="id", ttl=60)(Work().do)(number)
-    assert len(await leases() - leases_before) == 2  # one for the worker, one for the answers
+    # One lease is the worker's, and the other makes the answers expire.
+    assert len(await leases() - leases_before) == 2
 
 
 async def test_lost_answers_repeat_nothing(client: AsyncClient) -> None:

@@ -19,7 +19,7 @@ import pytest
 from tests.support.virtual.cluster import Cluster
 from tests.unit.recipes.schedules.histories import generate
 from tests.unit.recipes.schedules.oracle import Oracle
-from tests.unit.recipes.schedules.worlds import BeatPlayer, TaskPlayer
+from tests.unit.recipes.schedules.players import BeatPlayer, TaskPlayer
 
 FIRST = int(os.environ.get("RAFTKV_SCHEDULE_FROM", "0"))
 SEEDS = int(os.environ.get("RAFTKV_SCHEDULE_SEEDS", "40"))

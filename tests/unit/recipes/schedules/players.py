@@ -32,7 +32,8 @@ class HistoryPlayer:
 
     def __init__(self, cluster, patch, options):
         self.cluster, self.options = cluster, options
-        [self.member] = cluster.run(cluster.start(tick_ms=1000, heartbeat_ms=1000, election_ms=5000))  # fewer ticks
+        # Long Raft timings save ticks.
+        [self.member] = cluster.run(cluster.start(tick_ms=1000, heartbeat_ms=1000, election_ms=5000))
         self.client = cluster.client()
         self.jobs = Jobs(self.client)
         self.loops, self._leases = {}, {}  # by process
@@ -77,7 +78,8 @@ class HistoryPlayer:
             self.stop(step.process)
         elif step.kind == "crash":
             self.loops[step.process].is_dead = True
-            self.cluster.run(self.client.revoke_lease(self._leases[step.process]))  # as if it had expired
+            # The revocation stands for the expiry of the crashed process's lease.
+            self.cluster.run(self.client.revoke_lease(self._leases[step.process]))
         elif step.kind != "due":
             self.cluster.run(getattr(self.jobs, controls[step.kind])(NAME))
         self.let_run(2)
@@ -92,7 +94,8 @@ class HistoryPlayer:
 
     def close(self):
         for process, loop in self.loops.items():
-            loop.is_dead = False  # so that it can clean up
+            # A crashed process is revived so that it can clean up.
+            loop.is_dead = False
             self.cluster.scheduler.at(self.cluster.scheduler.now, loop._iterate)
             self.stop(process)
         self.sleep(1)
@@ -151,7 +154,8 @@ class BeatPlayer(HistoryPlayer):
 
         def start_and_finish(thread):
             start_thread(thread)
-            if asyncio._get_running_loop() is None:  # it is beat's sender
+            # A thread that is started outside an event loop is beat's sender.
+            if asyncio._get_running_loop() is None:
                 thread.join()
 
         patch.setenv("RAFTKV_ENDPOINTS", self.member.config.listen_client)
