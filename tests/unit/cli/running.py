@@ -13,7 +13,10 @@ from tests.support.commands import cli_runner, environment
 
 
 def run(*words: object, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Like `run_raftkv`, for commands whose process is not what the test is about."""
+    """Run `raftkv WORDS` in this process, and return its exit code, stdout and stderr.
+
+    The command is real. It sees `variables` in place of the developer's own settings for raftkv and etcdctl.
+    """
     arguments = list(map(str, words))
     main = click.Command("raftkv", callback=lambda: sys.exit(cli.run(arguments)))
     done = cli_runner().invoke(main, env=dict.fromkeys(os.environ) | environment(**variables), catch_exceptions=False)

@@ -1,4 +1,8 @@
-"""Completion in bash: completions are quoted so that bash reads the intended word."""
+"""Completion in bash: completions are quoted so that bash reads the intended word.
+
+`quoted(text, quote)` escapes a completion for insertion after the open quote `quote`, or returns None if that is
+impossible. `words_of` is raftkv's own parser of a partly typed line. `BREAKS` is bash's COMP_WORDBREAKS.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ def as_bash_reads(words: str) -> list[bytes]:
 
 @pytest.mark.parametrize("text", NASTY)
 def test_bash_reads_the_same_as_we_meant(text: str) -> None:
+    """Both bash and raftkv's parser read the original text back, outside quotes and inside each kind of quote."""
     written = quoted(text)
     assert written is not None
     assert written.isprintable()
@@ -59,6 +64,8 @@ def test_bash_reads_the_same_as_we_meant(text: str) -> None:
     ],
 )
 def test_a_line_is_split_as_bash_does(line: str, words: list[str], quote: str, kept: str) -> None:
+    """`quote` is the quote that is still open. `kept` is the part of the last word that bash will not replace."""
     found = words_of(line, BREAKS)
     assert [word.text for word in found] == words
-    assert (found[-1].quote, found[-1].kept_prefix) == (quote, kept)
+    assert found[-1].quote == quote
+    assert found[-1].kept_prefix == kept

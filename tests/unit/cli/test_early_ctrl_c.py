@@ -1,4 +1,7 @@
-"""Ctrl-C arrives while asyncio is still setting up the asynchronous part of a command."""
+"""Ctrl-C arrives while asyncio is still setting up the asynchronous part of a command.
+
+`run_coroutine` and `run_until_signal` are the two ways in which a command runs a coroutine.
+"""
 
 import asyncio
 import subprocess
@@ -39,9 +42,15 @@ except KeyboardInterrupt:
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("run", ["run_coroutine", "run_until_signal"])
 def test_ctrl_c_around_the_installation_of_the_handler_is_a_plain_interrupt(run, moment):
+    """`PROGRAM` raises SIGINT just before or just after the first signal handler is installed.
+
+    The first coroutine must not run, the caller must get KeyboardInterrupt, and a second coroutine must still work.
+    """
     command = [sys.executable, "-c", PROGRAM, run, moment]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "cleaned up\n", "")
+    assert done.returncode == 0
+    assert done.stdout == "cleaned up\n"
+    assert done.stderr == ""
 
 
 @pytest.mark.parametrize("run", [run_coroutine, run_until_signal])

@@ -14,6 +14,7 @@ WIDTH = 78  # what click uses of 80 columns
 
 
 def contexts(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[click.Context]:
+    """Yield the context of `command` and of each visible command below it."""
     yield (context := click.Context(command, parent, name, terminal_width=WIDTH))
     if isinstance(command, click.Group):
         for each in command.list_commands(context):
@@ -23,10 +24,12 @@ def contexts(command: click.Command, name: str, parent: click.Context | None = N
 
 @pytest.fixture(scope="module")
 def helps() -> dict[str, str]:
+    """The help text of each command, by its full name."""
     return {context.command_path: context.get_help() for context in contexts(cli, "raftkv")}
 
 
 def test_no_summary_is_cut_off(helps: dict[str, str]) -> None:
+    """click ends a summary with "..." if it does not fit into a list of commands."""
     lines = [(name, line) for name, text in helps.items() for line in text.partition("\nCommands:\n")[2].splitlines()]
     lines += [("raftkv", line) for line in helps["raftkv"].splitlines()[1:]]
     assert {"raftkv cluster", "raftkv snapshot"} <= dict(lines).keys()
@@ -40,14 +43,16 @@ def test_no_help_shows_the_limit_of_a_64_bit_number(helps: dict[str, str]) -> No
 @pytest.mark.parametrize("name", ["lock", "cron", "bench", "doctor"])
 def test_a_valid_example_follows_the_summary(name: str, helps: dict[str, str]) -> None:
     _usage, _summary, example, *_ = helps[f"raftkv {name}"].split("\n\n")
-    assert example.startswith(f"      raftkv {name} ")  # the indentation makes it a code block in the site
+    # The indentation makes the example a code block in the site.
+    assert example.startswith(f"      raftkv {name} ")
     assert "\n" not in example
     command: click.Command | None = cli
     words = shlex.split(example)[1:]
     while isinstance(command, click.Group):
         command = command.get_command(click.Context(command), words.pop(0))
     assert command is not None
-    command.make_context(name, words)  # parses the arguments, and runs nothing
+    # This parses the arguments and raises if they are invalid, but runs nothing.
+    command.make_context(name, words)
 
 
 def test_no_description_has_a_backspace() -> None:

@@ -1,4 +1,7 @@
-"""The `raftkv` command itself: help, exit codes, shared options, imports."""
+"""The `raftkv` command itself: help, exit codes, shared options, imports.
+
+`run` runs a command in this process, and `run_raftkv` in a new one. No cluster is running.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +41,7 @@ def test_help_imports_nothing_heavy(arguments: list[str]) -> None:
         "import sys; from raftkv.cli import run; run(sys.argv[1:]);"
         f"print([m for m in {HEAVY!r} if m in sys.modules], file=sys.stderr)"
     )
+    # The help of `cluster` is allowed to import asyncio.
     if arguments[0] == "cluster":
         code = code.replace("'asyncio', ", "")
     shown = subprocess.run(
@@ -58,6 +62,7 @@ def test_a_commands_own_options_stand_before_the_shared_ones(name: str) -> None:
 
 
 def test_every_command_of_the_overview_is_there_and_has_help() -> None:
+    """The overview comes from a table, so that it needs no imports. Each row must lead to a real command."""
     context = click.Context(cli.cli)
     for name, (_, place, text) in cli._COMMANDS.items():
         module = f"raftkv.cli.{place.partition(':')[0]}"
@@ -154,17 +159,20 @@ def test_an_error_in_a_file_for_tls_names_its_flag(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """The error names the flag or variable that gave the file, whether the flag stands before or after the command."""
     (tmp_path / "pem").write_text(PEM)
     (tmp_path / "empty").touch()
     words = [*arguments, "get", "a"] if before else ["get", "a", *arguments]
     monkeypatch.chdir(tmp_path)
     shown = run(*words, **variables)
-    assert (shown.returncode, shown.stdout) == (2, "")
+    assert shown.returncode == 2
+    assert shown.stdout == ""
     assert text in shown.stderr.replace("\n", " ")
     assert "Traceback" not in shown.stderr
 
 
 def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """TLS is used if an endpoint has https://, or if a TLS file is given and the endpoint does not say http://."""
     monkeypatch.chdir(tmp_path)
     for name in ("CACERT", "CERT", "KEY"):
         monkeypatch.delenv(f"RAFTKV_{name}", raising=False)
@@ -175,10 +183,12 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert resolve_tls_settings(["http://127.0.0.1:1"], given) is None
     plain = resolve_tls_settings([SECURE], given)
     assert plain is not None
-    assert (plain.tls.ca, plain.environment) == (None, {})
+    assert plain.tls.ca is None
+    assert plain.environment == {}
     flagged = resolve_tls_settings(["127.0.0.1:1"], {**given, "tls_cacert": "pem"})
     assert flagged is not None
     assert flagged.tls.ca == PEM.encode()
+    # A command that raftkv starts inherits the settings, with an explicit scheme and an absolute path.
     settings = Settings(endpoints=("127.0.0.1:1",), output="simple", timeout_s=1, hex=False, tls_settings=flagged)
     assert settings.child_environment(["127.0.0.1:1"]) == {
         "RAFTKV_ENDPOINTS": SECURE,
@@ -201,6 +211,7 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 def test_where_endpoints_come_from(
     arguments: list[str], variables: dict[str, str], endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The flag wins over RAFTKV_ENDPOINTS, which wins over ETCDCTL_ENDPOINTS. Without a local cluster, 2379 is last."""
     from raftkv.cli.common.options import TLS_PARAMETERS, resolve_endpoints_and_tls
 
     for name in ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS", "RAFTKV_CLUSTER_DIR"):
@@ -226,6 +237,11 @@ def test_where_endpoints_come_from(
 def test_a_flag_on_either_side_of_the_name_comes_before_the_variable(
     name: str, before: list[str], after: list[str], output: str
 ) -> None:
+    """`before` and `after` surround the name of a subcommand. The later flag wins, and RAFTKV_OUTPUT comes last.
+
+    `call` stands for a command that calls a cluster, and `file` for one that has only the output option.
+    """
+
     @click.group()
     @client_options
     def group() -> None: ...
@@ -253,13 +269,17 @@ def test_status_without_a_cluster_is_an_error(tmp_path: object) -> None:
 
 def test_a_detached_cluster_that_cannot_start_says_why(tmp_path: Path) -> None:
     shown = run_raftkv("cluster", "up", "--detach", "-n", "5", "--base-port", "65530", "--dir", str(tmp_path))
-    assert (shown.returncode, shown.stdout) == (1, "")
+    assert shown.returncode == 1
+    assert shown.stdout == ""
     assert shown.stderr == "Error: base_port: 65530 leaves no room for the nodes' ports below 65536\n"
 
 
 @pytest.mark.slow
 def test_a_command_that_is_taken_for_the_name_of_a_lock_gives_a_warning() -> None:
-    """`raftkv lock $UNSET -- true`: this holds a lock with the name 'true', and runs nothing."""
+    """`raftkv lock $UNSET -- true` holds a lock with the name 'true', and runs nothing.
+
+    The warning appears only if the name is that of a program.
+    """
     shown = run_raftkv("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "true")
     assert shown.returncode == 1
     assert shown.stderr.startswith("Warning: 'true' is used as NAME and will not be run, because no NAME precedes --\n")
@@ -270,6 +290,7 @@ def test_a_command_that_is_taken_for_the_name_of_a_lock_gives_a_warning() -> Non
 
 
 def test_a_write_in_doubt_has_exit_code_3() -> None:
+    """An error after which the write may have taken effect gives 3, a bad setting 2, and any other error 1."""
     from raftkv.client.errors import Closed, ConfigError, NoLeader, OutcomeUnknown
 
     closed = Closed("under way")

@@ -1,4 +1,8 @@
-"""The commands in raftkv's messages exist, survive a shell, and reach the cluster that the message is about."""
+"""The commands in raftkv's messages exist, survive a shell, and reach the cluster that the message is about.
+
+`run` runs a real command in this process. No cluster runs: tests that need the supervisor of a local cluster replace
+`control.ask_cluster`, which sends it a request.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ def pasted(command: str) -> list[str]:
 
 
 def commands_in_the_source() -> Iterator[str]:
+    """Yield each raftkv command that a string of the product or of the dashboard's views quotes, without `raftkv`."""
     for path in (ROOT / "raftkv").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.JoinedStr):
@@ -63,8 +68,10 @@ def unknown_words(text: str) -> list[str]:
 
 @pytest.mark.slow
 def test_every_command_in_a_message_or_a_guess_exists() -> None:
+    """A guess is the command that raftkv suggests for an unknown one, such as `put` for `set`."""
     guesses = [*cli.cli.guesses.values(), *(f"cluster {name}" for name in cluster.guesses.values())]
     commands = {*commands_in_the_source(), *guesses}
+    # These two assertions show that the search finds commands, and that the check detects mistakes.
     assert {"cluster heal", "alarm disarm", "lease grant 30"} <= commands
     assert unknown_words("cluster begin") + unknown_words("get k --perfix") == ["begin", "--perfix"]
     assert {command: words for command in commands if (words := unknown_words(command))} == {}
@@ -79,12 +86,18 @@ def test_an_error_gives_the_command_for_its_own_directory(name: str, tmp_path: P
         (ClusterRunning(directory, 7), ["down"]),
         (TopologyMismatch(directory, "nodes", 3, 5), ["down", "--remove"]),
     ):
-        print_error(str(error).encode(errors="backslashreplace").decode())  # as stderr does
+        # The text is encoded as stderr would encode it.
+        print_error(str(error).encode(errors="backslashreplace").decode())
         command = re.findall("`(raftkv cluster [^`]*)`", capsys.readouterr().err)[-1]
         assert pasted(command) == ["raftkv", "cluster", *words, "--dir", str(directory)]
 
 
 def test_a_remedy_gets_the_connection_flags_but_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A made-up command `advise` prints three commands. Each gets the user's connection flags, without the password.
+
+    A flag that the command already has stays. `recover` connects to nothing, and gets no flags.
+    """
+
     @click.command(cls=ClientCommand)
     @client_command
     def advise(settings: object) -> None:
@@ -126,10 +139,12 @@ def test_a_wrong_guess_leads_to_the_command(words: str, text: str) -> None:
 )
 def test_help_shows_the_help_and_runs_nothing(words: str, command: str) -> None:
     done = run(*words.split())
-    assert (done.returncode, done.stdout) == (0, run(*command.split(), "--help").stdout)
+    assert done.returncode == 0
+    assert done.stdout == run(*command.split(), "--help").stdout
 
 
 def test_a_supervisor_without_start_restarts_only_what_is_down(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The supervisor of raftkv 0.5 does not know `start`. The command then asks it to restart the exited nodes."""
     states = {"n1": "exited", "n2": "paused", "n3": "running", "n4": "exited"}
 
     def supervisor_of_0_5(directory: Path, operation: str, target: str = "") -> object:
@@ -156,6 +171,8 @@ def test_a_supervisor_without_start_restarts_only_what_is_down(monkeypatch: pyte
     ],
 )
 def test_resume_names_only_paused_nodes(target: str, n2_state: str | None, text: str, monkeypatch, tmp_path) -> None:
+    """The supervisor lists every target as resumed. The command names only those that were paused, if it can tell."""
+
     def supervisor(directory: Path, operation: str, **_: object) -> object:
         if operation == "resume":
             return ["n1", "n2"] if target == "all" else [target]
@@ -167,7 +184,8 @@ def test_resume_names_only_paused_nodes(target: str, n2_state: str | None, text:
     monkeypatch.setattr(control, "ask_cluster", supervisor)
     monkeypatch.setattr("raftkv.cli.local.cluster._follow_catch_up", lambda *_: None)
     done = run("cluster", "resume", target, "--dir", tmp_path)
-    assert (done.returncode, done.stdout) == (0, f"{text}\n")
+    assert done.returncode == 0
+    assert done.stdout == f"{text}\n"
 
 
 @pytest.mark.parametrize(
@@ -184,6 +202,7 @@ def test_resume_names_only_paused_nodes(target: str, n2_state: str | None, text:
     ],
 )
 def test_an_option_after_a_command_without_dashes_is_named(words: str, options: str) -> None:
+    """Without `--`, raftkv takes options of the user's command for its own. `options` has those that it warns of."""
     assert re.findall("Warning: raftkv reads (.*) itself", run(*words.split()).stderr) == [options] * bool(options)
 
 

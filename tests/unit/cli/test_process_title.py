@@ -32,6 +32,7 @@ MODULE = "import runpy; runpy.run_module('raftkv', run_name='__main__')"
     ],
 )
 def test_arguments_in_the_process_list(entry_point: str, arguments: str, is_visible: bool) -> None:
+    """The command pauses just before it imports click. Only a node without a password still shows its arguments."""
     command = [sys.executable, "-c", PAUSE_BEFORE_CLICK + entry_point, *arguments.split()]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "paused\n"

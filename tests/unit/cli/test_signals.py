@@ -30,14 +30,20 @@ run_until_signal(main())
 
 @pytest.mark.parametrize(("start", "number"), [("plain", signal.SIGHUP), ("nohup", signal.SIGTERM)])
 def test_the_first_signal_that_is_not_ignored_ends_the_command_with_its_code(start: str, number: int) -> None:
+    """`PROGRAM` sends itself SIGHUP and then SIGTERM. It cleans up, and exits with 128 plus the signal's number."""
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, start], capture_output=True, text=True, timeout=30, check=False
     )
-    assert (done.returncode, done.stdout, done.stderr) == (128 + number, "cleaned up\n", "")
+    assert done.returncode == 128 + number
+    assert done.stdout == "cleaned up\n"
+    assert done.stderr == ""
 
 
 def test_ctrl_c_inside_an_exec_gives_exit_code_130(tmp_path):
-    """Dataclasses use `exec` while they are imported. Only `python -m` would then end by the signal."""
+    """After a KeyboardInterrupt inside `exec`, `python -m` would die of SIGINT instead of exiting with its code.
+
+    That can happen to any command, because dataclasses use `exec` while they are imported.
+    """
     program = "from raftkv import cli\ncli.cli.main = lambda *_, **__: exec('raise KeyboardInterrupt')\ncli.main([])"
     (tmp_path / "interrupted.py").write_text(program)
     assert subprocess.run([sys.executable, "-m", "interrupted"], cwd=tmp_path, check=False).returncode == 130

@@ -22,9 +22,18 @@ os.write(int(sys.argv[1]), b"done")
 
 @pytest.mark.parametrize("closed", ["", "<&-", ">&-", "2>&-", "<&- >&-", "<&- >&- 2>&-"])
 def test_no_file_takes_the_place_of_a_stream(closed: str) -> None:
+    """A shell closes some streams, and `PROGRAM` reopens them. It reports through a pipe, and can then print."""
     read_end, write_end = os.pipe()
     words = ["sh", "-c", f'exec "$@" {closed}', "sh", sys.executable, "-c", PROGRAM, str(write_end)]
     with os.fdopen(read_end) as told:
         done = subprocess.run(words, pass_fds=(write_end,), capture_output=True, stdin=subprocess.DEVNULL, timeout=60)
         os.close(write_end)
-        assert told.read() == f"{[True, '<' in closed, ' >' in f' {closed}', True, True, True]}done", done.stderr
+        expected = {
+            "a new file gets a descriptor above 2": True,
+            "sys.stdin is None": "<&-" in closed.split(),
+            "stdout is known to have been closed": ">&-" in closed.split(),
+            "children inherit stdin": True,
+            "children inherit stdout": True,
+            "children inherit stderr": True,
+        }
+        assert told.read() == f"{list(expected.values())}done", done.stderr

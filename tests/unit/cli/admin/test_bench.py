@@ -1,4 +1,4 @@
-"""`raftkv bench` without a cluster: its options and its report."""
+"""`raftkv bench` without a cluster: its options and its report. Exit code 2 means bad usage, and 1 a failure."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from tests.unit.cli.running import run
 
 
 def bench(line: str) -> tuple[int, str, str]:
+    """Run `raftkv bench LINE` against a port where nothing listens. Return the exit code, stdout and stderr."""
     done = run("bench", *line.split(" "), f"--endpoints=127.0.0.1:{own_port()}", "--timeout=100ms")
     return done.returncode, done.stdout, " ".join(done.stderr.split())
 
@@ -35,21 +36,30 @@ def bench(line: str) -> tuple[int, str, str]:
 )
 def test_a_bad_option_is_named(line: str, text: str) -> None:
     code, out, error = bench(line)
-    assert (code, out) == (2, "")
+    assert code == 2
+    assert out == ""
     assert text in error
 
 
 def test_without_a_cluster_there_is_nothing_to_report_or_clean_up() -> None:
     code, out, error = bench("put")
-    assert (code, out) == (1, "")
+    assert code == 1
+    assert out == ""
     assert error.startswith("Error: no endpoint could be reached")
     assert "clean up" not in error
 
 
 def pretend(monkeypatch: pytest.MonkeyPatch, starved_s: float = 0.0, **results: float) -> None:
+    """Replace the measurement by a fixed result: 100 requests in 2 s, of which 93 succeed and 7 fail.
+
+    The latencies are 1, 2, ... 100 ms. `starved_s` is the time for which the tool has waited for a core, and `results`
+    overrides further fields of the result.
+    """
+
     async def measure(self: Run) -> None:
         self.result.latency.add_series(0.001, 0.001, 100)
-        self.result.errors["NoLeader"], self.result.first_errors["NoLeader"] = 7, "no leader"
+        self.result.errors["NoLeader"] = 7
+        self.result.first_errors["NoLeader"] = "no leader"
         self.starved_s = starved_s
         vars(self.result).update({"succeeded": 93, "elapsed_s": 2.0, **results})
 
@@ -57,9 +67,11 @@ def pretend(monkeypatch: pytest.MonkeyPatch, starved_s: float = 0.0, **results: 
 
 
 def test_the_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The report shows the rate (93 successes in 2 s), the errors and the latencies, in each output format."""
     pretend(monkeypatch, cpu_s=1.5)
     code, out, error = bench("put")
-    assert (code, error) == (0, "")
+    assert code == 0
+    assert error == ""
     for text in ("46.5 puts/s", "93 succeeded, 7 failed", "7 NoLeader: no leader", "max 100.00 ms", "leave out"):
         assert text in " ".join(out.split())
     assert "Failed requests count with the time until their error" in bench("put -o table")[2]
@@ -75,6 +87,7 @@ def test_the_report(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_warnings(monkeypatch: pytest.MonkeyPatch, results: dict[str, float], text: str) -> None:
+    """Each row gives one warning: 1.9 s of CPU in 2 s, 30 of 100 requests queued, or 1 s of 2 without a core."""
     pretend(monkeypatch, **results)
     _, out, error = bench("put --rate 50 -o json")
     (warning,) = json.loads(out)["warnings"]
@@ -85,5 +98,6 @@ def test_warnings(monkeypatch: pytest.MonkeyPatch, results: dict[str, float], te
 def test_a_run_without_any_success_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, succeeded=0)
     code, out, error = bench("put")
-    assert (code, error) == (1, "Error: no request succeeded")
+    assert code == 1
+    assert error == "Error: no request succeeded"
     assert "NoLeader" in out

@@ -1,4 +1,9 @@
-"""What `doctor` makes of clusters that a test cannot run on loopback."""
+"""What `doctor` makes of clusters that a test cannot run on loopback.
+
+No node runs. The tests write by hand the `Answer` that doctor would collect from each address, and check the findings.
+An `Answer` with an error and no status stands for a node that did not respond. A member's `standing` is the responding
+node's objection to that member, such as "another history" for data of a different origin.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,11 @@ from raftkv.common.conditions import CONDITIONS
 from tests.support import ROOT
 
 
-def cluster(hosts: tuple[int, ...] = (1, 2, 3), scheme: str = "https") -> list[Answer]:
+def healthy_answers(hosts: tuple[int, ...] = (1, 2, 3), scheme: str = "https") -> list[Answer]:
+    """Return the answers of healthy members n1, n2, ... with the IDs 1, 2, ..., of which n1 is the leader.
+
+    `hosts` has the last byte of each member's IP address, so members with equal numbers share a machine.
+    """
     members = tuple(
         Member(
             ID=number,
@@ -39,6 +48,7 @@ def cluster(hosts: tuple[int, ...] = (1, 2, 3), scheme: str = "https") -> list[A
 
 
 def found(answers: list[Answer]) -> dict[str, Finding]:
+    """Return doctor's findings by their names."""
     return {finding.name: finding for finding in diagnose(Survey(tuple(answers)))}
 
 
@@ -53,33 +63,36 @@ def found(answers: list[Answer]) -> dict[str, Finding]:
     ],
 )
 def test_voters(hosts: tuple[int, ...], names: set[str]) -> None:
-    findings = found(cluster(hosts))
+    """Doctor warns of a single voter, of an even number, and of a machine whose failure would cost the quorum."""
+    findings = found(healthy_answers(hosts))
     assert set(findings) == names
     assert all(finding.severity == "warning" for finding in findings.values())
 
 
 def test_a_learner_is_no_fourth_voter() -> None:
-    answers = cluster((1, 2, 3, 4))
+    answers = healthy_answers((1, 2, 3, 4))
     answers[0].members[3].isLearner = True
     assert not found(answers)
 
 
 def test_exposure_is_the_nodes_own_word_or_else_read_from_its_urls() -> None:
-    answers = cluster()
+    """A raftkv node reports that it is unprotected. etcd does not, so doctor concludes it from the URLs."""
+    answers = healthy_answers()
     answers[1].status.exposure = "clients reach 0.0.0.0:2379 without authentication"
     finding = found(answers)["exposed"]
     assert finding.members == ("n2",)
     assert "raftkv auth enable" in finding.remedy
     assert "--cert-file" not in finding.remedy
 
-    (etcd,) = cluster((1,), "http")
+    # A server without a `raftkv_version` is etcd.
+    (etcd,) = healthy_answers((1,), "http")
     etcd.status.raftkv_version = ""
     (detail,) = found([dataclasses.replace(etcd, lacks_authentication=True)])["exposed"].details
     assert "clients reach 192.0.2.1:2389 without TLS and authentication; peers reach" in detail
 
 
 def test_a_node_that_may_bootstrap_again() -> None:
-    answers = cluster()
+    answers = healthy_answers()
     answers[2].facts.may_bootstrap = True
     assert found(answers)["may_bootstrap"].members == ("n3",)
 
@@ -93,22 +106,36 @@ def test_a_node_that_may_bootstrap_again() -> None:
     ],
 )
 def test_clocks(offsets: list[tuple[float, float]], names: tuple[str, ...] | None) -> None:
-    answers = [dataclasses.replace(each, clock_offset_s=one) for each, one in zip(cluster(), offsets, strict=True)]
+    """Doctor names a node whose clock certainly differs from the others by more than a second.
+
+    `offsets` has, for each node, the lower and the upper bound of its clock's lead over this machine, in seconds.
+    `names` has the reported nodes, or None if there is no finding.
+    """
+    answers = [
+        dataclasses.replace(each, clock_offset_s=one) for each, one in zip(healthy_answers(), offsets, strict=True)
+    ]
     finding = found(answers).get("clock_offset")
     assert (finding and finding.members) == names
 
 
 def test_every_condition_is_reported_as_the_table_describes_it() -> None:
+    """A condition that n2 reports becomes a finding with the texts of its row in the product's table `CONDITIONS`."""
     for row in CONDITIONS.values():
-        answers = cluster()
+        answers = healthy_answers()
         answers[1].status.conditions.add(name=row.name)
         (finding,) = found(answers).values()
-        assert (finding.name, finding.severity, finding.summary) == (row.name, row.severity, row.summary)
+        assert finding.name == row.name
+        assert finding.severity == row.severity
+        assert finding.summary == row.summary
         assert finding.remedy == row.remedy.replace("NAME", "n2")
 
 
 def test_conditions_of_newer_and_errors_of_older_nodes() -> None:
-    answers = cluster()
+    """An unknown condition and the error strings of older nodes become findings about the right members.
+
+    A report that names a member ID is about that member. Any other is about the node that sent it.
+    """
+    answers = healthy_answers()
     answers[0].status.conditions.add(name="from_the_future", member=3)
     answers[1].status.errors.extend(["raftkv: store not on record", "memberID:1 alarm:NOSPACE ", "something else"])
     members = {name: finding.members for name, finding in found(answers).items()}
@@ -122,25 +149,28 @@ def test_conditions_of_newer_and_errors_of_older_nodes() -> None:
 
 @pytest.mark.parametrize(("quick", "slow", "is_slow"), [(10, 9, False), (1000, 20, True), (10_000, 20, False)])
 def test_a_few_slow_syncs_are_no_slow_disk(quick: int, slow: int, is_slow: bool) -> None:
-    answers = cluster()
+    """A disk is slow only if at least 10 syncs, and more than 1 % of all, took 0.1 s or longer."""
+    answers = healthy_answers()
     answers[0].facts.log_syncs.extend([LatencyBucket(low=0.001, count=quick), LatencyBucket(low=0.128, count=slow)])
     assert ("slow_disk" in found(answers)) == is_slow
 
 
 def test_a_refusal_is_no_outage() -> None:
-    answers = [Answer(each.address, error="permission denied", is_refused=True) for each in cluster()]
+    """Nodes that reject the credentials, or whose login hangs, are reported as that and not as unreachable."""
+    answers = [Answer(each.address, error="permission denied", is_refused=True) for each in healthy_answers()]
     assert set(found(answers)) == {"needs_root"}
-    assert set(found([cluster()[0], *answers[1:]])) == {"needs_root"}
+    assert set(found([healthy_answers()[0], *answers[1:]])) == {"needs_root"}
     assert set(found([Answer(answers[0].address, error="timed out", is_login_stuck=True)])) == {"login_stuck"}
 
 
 def test_voters_that_only_we_cannot_reach_are_no_lost_quorum() -> None:
-    first, *others = cluster()
+    """Only n1 responds, but it is the leader, so the quorum exists."""
+    first, *others = healthy_answers()
     assert set(found([first, *(Answer(each.address, error="no route") for each in others)])) == {"member_unreachable"}
 
 
 def test_a_failed_read_is_a_problem_although_the_status_is_fine() -> None:
-    first, *others = cluster()
+    first, *others = healthy_answers()
     assert found([dataclasses.replace(first, error="timed out"), *others])["read_failed"].members == ("n1",)
 
 
@@ -152,7 +182,11 @@ def test_the_manual_lists_every_finding() -> None:
 
 
 def test_empty_nodes_that_are_a_majority_are_not_preferred_to_the_node_with_the_data() -> None:
-    """n1 and n2 have lost their disks, and try to bootstrap the cluster again beside n3."""
+    """n1 and n2 have lost their disks, and try to bootstrap the cluster again beside n3, which does not respond.
+
+    Revision 1 shows that n1 and n2 are empty. Doctor must ask for n3 to be started, and not for its data to be
+    replaced.
+    """
     members = [Member(ID=number, name=f"n{number}") for number in (1, 2, 3)]
     members[0].standing = "another history"
     members[2].standing = "another history"
@@ -166,7 +200,11 @@ def test_empty_nodes_that_are_a_majority_are_not_preferred_to_the_node_with_the_
 
 
 def test_doctor_does_not_guess_whether_a_forgotten_node_is_a_founding_member() -> None:
-    """n1 to n3 are restored, and n5 has old data. n4 has not connected, so its name and its rank are unknown."""
+    """n1 to n3 are restored, and n5 has old data. n4 has not connected, so its name is unknown.
+
+    A restored cluster starts only with all its founding members, which are the first majority by name. Without n4's
+    name, doctor cannot tell who they are. It must claim neither that stopping n5 is enough nor that it is not.
+    """
     members = [Member(ID=number, name=name) for number, name in enumerate(("n1", "n2", "n3", "", "n5"), 1)]
     members[0].standing = "another history"
     members[4].standing = "another history"

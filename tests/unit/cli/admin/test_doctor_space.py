@@ -1,4 +1,7 @@
-"""Doctor names what fills the quota, and the options that limit it."""
+"""Doctor names what fills the quota, and the options that limit it.
+
+A node reports its largest folders (key prefixes) in a `LargestResponse`, and `largest_lines` turns that into text.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from raftkv.state.usage import LargestFolders
 
 
 def test_each_line_leaves_out_the_others_and_names_stay_text():
+    """A folder whose subfolder has its own line is called "The rest of". Backticks and control bytes are escaped."""
     folders = [KeyUsage(name=name, keys=1, current_bytes=2000) for name in (b"a/`b`\x1b/", b"a/", b"")]
     assert list(
         largest_lines(LargestResponse(total=KeyUsage(current_bytes=6000, history_bytes=9000), folders=folders))
@@ -34,6 +38,12 @@ def test_each_line_leaves_out_the_others_and_names_stay_text():
     ],
 )
 async def test_the_keys_of_recipes_are_recognized(virtual, prefix_of, advice):
+    """A folder that holds the keys of a recipe gets advice for that recipe.
+
+    Recipes keep their keys in hidden subfolders of their name. The node's counter, `LargestFolders`, gets one key under
+    a real recipe's prefix, and its result goes to doctor.
+    """
+    # The recipes need a client, and the client needs the address of a member. The member is never started.
     virtual.add(1, 1)
     largest = LargestFolders()
     async with virtual.client() as client:

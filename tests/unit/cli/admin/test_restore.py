@@ -1,4 +1,7 @@
-"""`snapshot status` and `snapshot restore`: output formats, errors, and cleanup after a failure."""
+"""`snapshot status` and `snapshot restore`: output formats, errors, and cleanup after a failure.
+
+`run` runs the real command in this process. A restore adds at least `BUMP_MIN` to the backup's revision.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ META = SnapshotMeta(9, 2, ConfState((7,)))
 
 
 def write(path: Path, values: int = 3, value_bytes: int = 10) -> Path:
-    """Write the backup of a state with `values` keys."""
+    """Write the backup of a state with `values` keys. By default, it is at revision 42 and has 1,056 bytes."""
     driver = Driver()
     driver.apply(*(PutRequest(key=b"%08d" % number, value=b"v" * value_bytes) for number in range(values)))
     driver.store.write([(STATE_KEY, StateHeader(9, 2, max(42, driver.machine.revision), -1, 0).encode())], ())
@@ -41,6 +44,7 @@ FEED = "pathlib.Path({name!r}).write_bytes(pathlib.Path({file!r}).read_bytes())"
 def run_process(
     *arguments: object, prelude: str = "", stdin: str = "", **variables: str
 ) -> subprocess.CompletedProcess[str]:
+    """Run the command in a new interpreter, after the Python code `prelude`. Latin-1 lets `stdin` carry any bytes."""
     code = f"import sys\n{prelude}\nfrom raftkv.cli import main; main(sys.argv[1:])"
     return subprocess.run(
         [sys.executable, "-c", code, *map(str, arguments)],
@@ -54,12 +58,14 @@ def run_process(
 
 
 def options(data_dir: Path, name: str = "n1", members: str = "n1=127.0.0.1:1,n2=127.0.0.1:2") -> list[object]:
+    """Return the three options that a restore requires."""
     return ["--name", name, "--data-dir", data_dir, "--initial-cluster", members]
 
 
 def test_status_in_its_forms(tmp_path: Path) -> None:
     file = write(tmp_path / "backup")
     size = file.stat().st_size
+    # A backup ends with its SHA-256, and the status shows the first four bytes of it.
     number = int.from_bytes(file.read_bytes()[-32:-28], "big")
     assert run("snapshot", "status", file).stdout == f"{number:x}, 42, 3, 1.1 kB\n"
     shown = run("-o", "json", "snapshot", "status", file)
@@ -73,6 +79,7 @@ def test_status_in_its_forms(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
+    """Both commands read stdin ("-") and a named pipe like a file. A truncated stream leaves no directory behind."""
     file = write(tmp_path / "backup")
     told = run("snapshot", "status", file).stdout
     os.mkfifo(tmp_path / "pipe")
@@ -85,7 +92,8 @@ def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
         assert done.stdout.endswith("(of the backup: 42)\n"), done.stderr
         shutil.rmtree(tmp_path / "a")
     cut = run_process("snapshot", "restore", "-", *options(tmp_path / "a" / "data"), stdin=data[:-100])
-    assert (cut.returncode, cut.stdout) == (1, "")
+    assert cut.returncode == 1
+    assert cut.stdout == ""
     assert cut.stderr == "Error: -: invalid backup size (956 bytes): the file is truncated or has extra data\n"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "pipe"]
 
@@ -107,17 +115,20 @@ def test_progress_is_shown_only_on_a_terminal(tmp_path: Path) -> None:
         os.close(theirs)
         shown = os.read(ours, 10_000)
         os.close(ours)
+        # The progress line begins by clearing its row, says "...ing … 0 B", and is cleared at the end.
         assert shown.startswith(b"\r\x1b[K")
         assert "ing … 0 B" in shown.decode()
-        assert shown.endswith(b"\r\x1b[K")  # nothing of it stays
+        assert shown.endswith(b"\r\x1b[K")
         assert b"\x1b" not in done.stdout
     assert run("snapshot", "status", file).stderr == ""
 
 
 def test_restore_says_what_it_made(tmp_path: Path) -> None:
-    file, data_dir = write(tmp_path / "backup"), tmp_path / "data"
+    file = write(tmp_path / "backup")
+    data_dir = tmp_path / "data"
     done = run("snapshot", "restore", file, *options(data_dir))
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0
+    assert done.stderr == ""
     assert done.stdout.startswith(f"Restored n1 at {data_dir}: member ")
     assert done.stdout.endswith(f"revision {BUMP_MIN + 42} (of the backup: 42)\n")
     bumped = run("snapshot", "restore", file, *options(tmp_path / "other"), "--bump-revision", 2 * BUMP_MIN)
@@ -125,7 +136,8 @@ def test_restore_says_what_it_made(tmp_path: Path) -> None:
 
 
 def test_settings_come_from_the_environment_of_a_node(tmp_path: Path) -> None:
-    file, data_dir = write(tmp_path / "backup"), tmp_path / "data"
+    file = write(tmp_path / "backup")
+    data_dir = tmp_path / "data"
     variables = {
         "RAFTKV_NAME": "n2",
         "RAFTKV_DATA_DIR": str(data_dir),
@@ -135,6 +147,7 @@ def test_settings_come_from_the_environment_of_a_node(tmp_path: Path) -> None:
     mine = run("snapshot", "restore", file, **variables)
     assert mine.stdout.startswith(f"Restored n2 at {data_dir}: ")
     same = run("snapshot", "restore", file, *options(tmp_path / "2", "n2"), "--initial-cluster-token", "another")
+    # The rest of the report has the IDs that are derived from the members and the token.
     assert same.stdout.partition(": ")[2] == mine.stdout.partition(": ")[2]
 
 
@@ -184,7 +197,8 @@ def test_a_damaged_backup_is_an_error_of_one_line_and_leaves_no_files(tmp_path: 
     told = []
     for words in (["status", file], ["restore", file, *options(tmp_path / "a" / "data")]):
         done = run("snapshot", *words)
-        assert (done.returncode, done.stdout) == (1, "")
+        assert done.returncode == 1
+        assert done.stdout == ""
         told.append(done.stderr)
     assert told == [f"Error: {file}: invalid backup size (956 bytes): the file is truncated or has extra data\n"] * 2
     assert list(tmp_path.iterdir()) == [file]
@@ -192,7 +206,7 @@ def test_a_damaged_backup_is_an_error_of_one_line_and_leaves_no_files(tmp_path: 
 
 @pytest.mark.slow
 def test_without_the_server_packages_it_says_how_to_get_them(tmp_path: Path) -> None:
-    """As after `pip install .`, without the extra `server`."""
+    """The packages of the extra `server` cannot be imported, as after a plain `pip install .`."""
     file = write(tmp_path / "backup")
     missing = "sys.modules.update(fastcrc=None, plyvel=None, plyvel_next=None)\nimport ctypes; ctypes.CDLL = None"
     for words in (["status", file], ["restore", file, *options(tmp_path / "data")]):
@@ -208,7 +222,8 @@ def test_an_empty_data_dir_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
     code, _, error = call_raftkv("snapshot", "restore", file, *options(tmp_path), "--data-dir", "")
-    assert (code, b"must not be empty" in error) == (2, True)
+    assert code == 2
+    assert b"must not be empty" in error
 
 
 STOPS_HALF_WAY = """
@@ -226,7 +241,8 @@ threading.Thread(target=stop, daemon=True).start()
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_removes_an_unfinished_restore(tmp_path: Path, number: signal.Signals) -> None:
-    file = write(tmp_path / "backup", values=120, value_bytes=1 << 20)  # takes a second or more
+    # Restoring 120 MB takes a second or more.
+    file = write(tmp_path / "backup", values=120, value_bytes=1 << 20)
     words = ["snapshot", "restore", file, *options(tmp_path / "data")]
     code = f"import sys\n{STOPS_HALF_WAY}\nfrom raftkv.cli import main; main(sys.argv[1:])"
     command = [sys.executable, "-c", code, *map(str, words)]

@@ -1,7 +1,8 @@
 """`--replace` warns if the data that it moves aside has used revisions that the new data would issue again.
 
 The commands and the data directories are real. In place of a running node, `run_node_on` opens a directory as a node
-does, and adds writes to its log.
+does, and adds writes to its log. A restore or recovery begins a billion revisions above its source, unless
+--bump-revision asks for more. `survivor` writes the directory of a node that was never restored, at revision 56.
 """
 
 import re
@@ -129,4 +130,5 @@ def test_unreadable_data_gets_a_note_and_does_not_fail_the_restore(restore, data
     ],
 )
 def test_the_advised_bump_leaves_room_for_the_other_nodes(used_revisions, bump):
+    """The bump is a whole number of billions with at least half a billion to spare, or None if that is too high."""
     assert bump_beyond(BACKUP_REVISION + used_revisions, BACKUP_REVISION) == bump

@@ -34,10 +34,16 @@ from tests.support.ports import own_port
     ],
 )
 def test_bad_arguments(words: list[str], code: int, text: str) -> None:
+    """Each row has the words after `raftkv cron`, the exit code, and a part of the error. No node is running."""
     ended, _, error = call_raftkv("--endpoints", f"127.0.0.1:{own_port()}", "cron", *words)
-    assert (ended, text in error.decode()) == (code, True), error
+    assert ended == code, error
+    assert text in error.decode(), error
 
 
 def test_a_node_that_a_job_starts_does_not_suspect_the_variables_of_the_job() -> None:
+    """`raftkv cron` sets these variables for its command. A node must not warn of them as misspelt settings."""
     variables = {"RAFTKV_JOB": "backup", "RAFTKV_JOB_TIME": "2026-03-02T01:30:00+00:00"}
-    assert environment.find_suspects(["join"], [], "n1", variables, lambda _: None) == []
+    suspects = environment.find_suspects(
+        settings=["join"], given=[], node="n1", environment=variables, flag_of_variable=lambda _: None
+    )
+    assert suspects == []

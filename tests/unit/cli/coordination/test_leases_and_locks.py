@@ -1,4 +1,7 @@
-"""Arguments and output of `lease`, `watch`, `lock`, `elect` and --guard, without a cluster."""
+"""Arguments and output of `lease`, `watch`, `lock`, `elect` and --guard, without a cluster.
+
+`Child` is the real process that these commands run for the user. Its exit code is 128 + N if signal N killed it.
+"""
 
 from __future__ import annotations
 
@@ -93,13 +96,15 @@ def test_an_unreachable_cluster_is_an_error_of_one_line() -> None:
         ["elect", "n", "-l"],
     ):
         done = run_raftkv(*words, *NOWHERE)
-        assert (done.returncode, done.stdout) == (1, ""), words
+        assert done.returncode == 1, words
+        assert done.stdout == "", words
         assert done.stderr.startswith("Error: "), words
         assert done.stderr.count("\n") == 1, words
         assert "127.0.0.1:1" in done.stderr, words
 
 
 def test_a_missing_command_is_an_error_before_the_cluster_is_asked(tmp_path: Path) -> None:
+    """As in a shell, the exit code is 127 for a program that does not exist, and 126 for one that is not executable."""
     plain = tmp_path / "plain"
     plain.touch()
     for command, code in (("nosuch-command", 127), (str(tmp_path / "nosuch"), 127), (str(plain), 126)):
@@ -126,12 +131,10 @@ def test_watch_separates_its_arguments_from_the_command(
     arguments: list[str], key: str, range_end: str | None, prefix: bool, command: tuple[str, ...]
 ) -> None:
     values = watch.make_context("watch", arguments).params
-    assert (values["key"], values["range_end"], values["prefix"], values["command"]) == (
-        key,
-        range_end,
-        prefix,
-        command,
-    )
+    assert values["key"] == key
+    assert values["range_end"] == range_end
+    assert values["prefix"] == prefix
+    assert values["command"] == command
 
 
 def test_values_of_options() -> None:
@@ -160,6 +163,7 @@ EXPIRED = common_pb2.Event(type=common_pb2.Event.DELETE, kv=common_pb2.KeyValue(
 
 
 def shown(capfdbinary: pytest.CaptureFixture[bytes], form: str, *, hex_: bool = False, empty: bool = False) -> bytes:
+    """Return what `watch` prints in this format for `PUT` and `EXPIRED`, or if `empty`, for a progress notification."""
     settings = Settings(endpoints=(), output=form, timeout_s=1, hex=hex_)
     show([] if empty else [PUT, EXPIRED], HEADER, settings, revision=7)
     return capfdbinary.readouterr().out
@@ -190,7 +194,7 @@ def test_events_as_etcdctl_shows_them(capfdbinary: pytest.CaptureFixture[bytes])
 
 @pytest.mark.slow
 def test_renewals_wait_longer_for_a_slow_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node needs 0.5 s for an answer, and the first attempt waits for 0.2 s only."""
+    """A fake node needs 0.5 s for an answer. The first attempt waits for only 0.2 s, and a later one succeeds."""
     monkeypatch.setattr(lease_renewal, "CALL_TIMEOUT_MIN_S", 0.2)
     tries = 0
 
@@ -213,11 +217,13 @@ def test_renewals_wait_longer_for_a_slow_node(monkeypatch: pytest.MonkeyPatch) -
         endpoint = f"127.0.0.1:{port}"
         settings = Settings(endpoints=(endpoint,), output="simple", timeout_s=1, hex=False)
         client = create_client(settings)
-        response = run_coroutine(lease_renewal._renew(client._context.pool, 7, 0.2, 60))
+        renewal = lease_renewal._renew(client._context.pool, lease_id=7, call_timeout_s=0.2, timeout_s=60)
+        response = run_coroutine(renewal)
         run_coroutine(client.close())
     finally:
         server.stop(0).wait()
-    assert (response.ID, response.TTL) == (7, 60)
+    assert response.ID == 7
+    assert response.TTL == 60
     assert tries > 1
 
 
@@ -225,13 +231,14 @@ def test_renewals_wait_longer_for_a_slow_node(monkeypatch: pytest.MonkeyPatch) -
 
 
 async def test_a_child_gets_what_a_shell_would_give_it(tmp_path: Path) -> None:
-    """Its arguments unchanged, the environment, and the system's signal handling instead of Python's."""
+    """A child gets its arguments unchanged and the given variables. It does not ignore SIGPIPE, as Python does."""
     script = 'printf "%s|" "$@" "$MINE" > "$0"; grep SigIgn /proc/$$/status >> "$0" || true; exit 9'
     out = tmp_path / "out"
     child = await Child.start(["sh", "-c", script, str(out), "a b", "", "-c", "\udcff"], {"MINE": "yes"})
     assert await child.wait() == 9
     words, _, ignored = out.read_bytes().rpartition(b"|")
     assert words == b"a b||-c|\xff|yes"
+    # Only a system with /proc shows the mask of ignored signals.
     if ignored:
         assert int(ignored.split()[1], 16) & (1 << (signal.SIGPIPE - 1)) == 0
 
@@ -254,14 +261,18 @@ async def test_a_child_that_handles_sigterm_ends_with_its_own_code(tmp_path: Pat
     await appears(tmp_path / "on")
     await child.terminate(20)
     assert await child.wait() == 3
-    child.forward_signal(signal.SIGTERM)  # the process has ended; this does nothing
+    # Signalling a process that has ended must not raise.
+    child.forward_signal(signal.SIGTERM)
     child.kill()
 
 
 async def test_a_signal_while_the_command_is_being_started_reaches_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a busy machine, the command may run long before `Child.start` returns."""
+    """SIGTERM reaches `watch` when its command already runs, but before `Child.start` has returned.
+
+    That happens on a busy machine. The command must still get the signal, and `watch` must end with its code.
+    """
     signals = Signals()
     start = Child.start
 
@@ -280,6 +291,7 @@ async def test_a_signal_while_the_command_is_being_started_reaches_it(
             await watch_exec._run_for_event(event, ["sh", "-c", script], {}, signals)
     assert caught.value.exit_code == 128 + signal.SIGTERM
     assert (tmp_path / "said").read_text() == "asked\n"
+    # The signal was passed to the command, and not treated as one that arrives while no command runs.
     assert not signals.first_signal.done()
 
 

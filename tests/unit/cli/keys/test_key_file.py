@@ -1,4 +1,7 @@
-"""The files that `import` reads."""
+"""The files that `import` reads: raftkv's own export, `etcdctl get -w json`, and `consul kv export`.
+
+`OURS`, `KVS` and `CONSUL` hold the same three `PAIRS` in these formats. The last two use base64.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +42,12 @@ DOCUMENTS = {
 GOOD = b'{"key":"a","value":"1"}\n'
 
 
-@pytest.fixture(autouse=True)
+pytestmark = pytest.mark.usefixtures("small_chunks")
+
+
+@pytest.fixture
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read 37 bytes at a time, so that even these short files have tokens and characters that span chunks."""
     monkeypatch.setattr(json_stream, "CHUNK_BYTES", 37)
 
 
@@ -91,11 +98,13 @@ def test_any_bytes_round_trip_as_printable_ascii() -> None:
     ids=lambda each: each if isinstance(each, str) else "",
 )
 def test_a_bad_line_is_named(bad: bytes, problem: str) -> None:
+    """The bad text follows 40 good lines, so the error must name line 41."""
     with pytest.raises(BadInput, match=f"^line 41: .*{problem}"):
         read(GOOD.replace(b"\n", b"\r\n") * 40 + bad)
 
 
 def test_a_format_settles_what_is_ambiguous() -> None:
+    """With --format, input is accepted that could be text or base64, or whose values may have been left out."""
     assert read(b'[{"key":"b","value":"YWJj"}]', "consul") == [(b"b", b"abc")]
     assert read(b'[{"key":"b","value":"YWJj"}]', "raftkv") == [(b"b", b"YWJj")]
     assert read(b'{"header":{},"kvs":[{"key":"YQ=="}],"count":1}', "etcd") == [(b"a", b"")]
@@ -104,6 +113,7 @@ def test_a_format_settles_what_is_ambiguous() -> None:
 
 
 def test_a_long_list_is_not_read_at_once() -> None:
+    """The first entry is available after less than 1,000 bytes of a document with 1,000 entries."""
     source = io.BytesIO(json.dumps({"header": {}, "kvs": KVS[:1] * 1000}).encode())
     next(iter(KeyFile(source)))
     assert source.tell() < 1000

@@ -1,4 +1,7 @@
-"""`ls --size` against a real node in virtual time."""
+"""`ls --size` against a real node in virtual time.
+
+Each version of a key has a value of 1,000 bytes, and takes about 1.1 kB with its key and overhead.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,11 @@ from tests.support.commands import ask_raftkv
 
 @pytest.fixture
 def ls(virtual, monkeypatch):
+    """A function that runs `raftkv ls --size WORDS`, and returns the exit code, stdout and stderr.
+
+    app/config was written twice, so it has one version of history. app/old/1 was deleted, so it is only history.
+    """
+
     async def fill():
         await virtual.start()
         async with virtual.client() as client:
@@ -28,9 +36,11 @@ def ls(virtual, monkeypatch):
             return await client._context.call(*arguments, 5)
 
     virtual.run(fill())
+    # The command's blocking connection is replaced by one that runs in virtual time.
     blocking = SimpleNamespace(call=lambda *arguments: virtual.run(call(*arguments)))
     monkeypatch.setattr(pages, "connect", lambda settings: contextlib.nullcontext(blocking))
-    monkeypatch.setattr(usage, "PART_COST", 1)  # so that folders and histories span several calls
+    # The node does the least work per call, so that folders and histories span several calls.
+    monkeypatch.setattr(usage, "PART_COST", 1)
     return lambda *words: ask_raftkv(virtual.members[0].config.listen_client, "ls", "--size", *words)
 
 
@@ -44,6 +54,7 @@ def test_folders_and_keys_are_shown_with_their_history(ls):
     ]
     assert "app/users/2/x" in ls("app/", "-r", "-o", "table")[1]
     assert ls("app/config")[1].splitlines()[1].endswith("2.2 kB  app/config")
+    # A control character in a key is escaped.
     assert "e\\x1b[2J" in ls()[1]
     assert ls("none") == (0, "", "there are no keys in 'none'\n")
 

@@ -1,4 +1,7 @@
-"""The text form of a transaction, as etcdctl reads it."""
+"""The text form of a transaction, as etcdctl reads it.
+
+It has three parts, separated by empty lines: the comparisons, the requests on success, and those on failure.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`raftkv node`: flags, then environment, then file, then defaults; and what is wrong is named."""
+"""`raftkv node` takes a setting from its flags, its environment, its file or the default, in that order.
+
+A wrong setting is named, and gives exit code 2. No node runs: the tests replace `node.run`, which receives the
+configuration and the warnings (`doubts`).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from raftkv.server.settings.config import NodeConfig
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeConfig]:
-    """What the command would have run."""
+    """The configuration of each node that the command would have started."""
     seen: list[NodeConfig] = []
 
     def run(config: NodeConfig, doubts: Sequence[str], notes: Sequence[str]) -> int:
@@ -44,20 +48,27 @@ def test_flags_win_over_the_environment_over_the_file_over_defaults(started: lis
     )
     assert result.exit_code == 0, result.output
     (config,) = started
-    assert (config.name, config.election_ms, config.heartbeat_ms, config.max_txn_ops) == ("flag", 800, 20, 7)
+    assert config.name == "flag"
+    assert config.election_ms == 800
+    assert config.heartbeat_ms == 20
+    assert config.max_txn_ops == 7
     assert config.data_dir == Path("here")
     assert list(config.initial_cluster) == ["flag", "other"]
+    # This is the default, 1.5 MiB.
     assert config.max_request_bytes == 1_572_864
 
 
 @pytest.mark.parametrize("arguments", [("--data-dir", ""), ("--data-dir=",), ("--config", "node.toml")])
 def test_an_empty_data_dir_is_refused_unless_a_node_has_used_the_folder(started, tmp_path, monkeypatch, arguments):
+    """An empty --data-dir would mean the working directory. That is accepted only if a node's files are there."""
     monkeypatch.chdir(tmp_path)
     Path("node.toml").write_text('data-dir = ""')
     result = call("--name", "n1", *arguments)
-    assert (result.exit_code, started) == (2, [])
+    assert result.exit_code == 2
+    assert started == []
     assert "'--data-dir': must not be empty" in result.output
     assert call("--name", "n1", "--data-dir", ".").exit_code == 0
+    # Only a node writes a file of this name.
     Path("log.reached-5").touch()
     assert call("--name", "n1", *arguments).exit_code == 0
     assert [config.data_dir for config in started] == [Path(), Path()]
@@ -73,8 +84,11 @@ def test_names_of_etcds_flags_are_understood_but_not_advertised(started: list[No
     )
     assert result.exit_code == 0, result.output
     (config,) = started
-    assert (config.listen_client, config.advertise_client) == ("127.0.0.1:3379", "localhost:3379")
-    assert (config.heartbeat_ms, config.election_ms, config.snapshot_entries) == (100, 1000, 50)
+    assert config.listen_client == "127.0.0.1:3379"
+    assert config.advertise_client == "localhost:3379"
+    assert config.heartbeat_ms == 100
+    assert config.election_ms == 1000
+    assert config.snapshot_entries == 50
     assert config.watch_progress_notify_interval == 90.0
     assert "listen-client-urls" not in call("--help").output
 
@@ -84,7 +98,7 @@ def test_names_of_etcds_flags_are_understood_but_not_advertised(started: list[No
     [("10m0s", 600), ("500ms", 0.5), ("2", 2), ("1h1m1.5s", 3661.5), ("1 m", 0), ("-5s", 0)],
 )
 def test_a_time_has_a_unit(started: list[NodeConfig], tmp_path: Path, text: str, seconds: float) -> None:
-    """By flag, in the environment and in the file alike."""
+    """A duration is read alike from a flag, a variable and the file. `seconds` is 0 if the text must be refused."""
     file = tmp_path / "node.toml"
     file.write_text(f'watch-progress-notify-interval = "{text}"')
     arguments = ("--name", "n1", "--data-dir", tmp_path)
@@ -100,6 +114,7 @@ def test_a_time_has_a_unit(started: list[NodeConfig], tmp_path: Path, text: str,
 
 
 def test_every_setting_is_a_flag_with_help() -> None:
+    """The help shows a flag for each setting, except for those that are marked as hidden."""
     shown = call("--help").output
     for each in fields(NodeConfig):
         assert (f"--{each.name.replace('_', '-')}" in shown) != each.metadata.get("hidden", False), each.name
@@ -166,6 +181,7 @@ def test_a_file_may_come_from_windows(started: list[NodeConfig], tmp_path: Path,
 def test_a_misspelt_variable_stops_the_first_start_and_no_other(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    """A new node would form its own cluster by mistake, so it refuses to start. A node with data only warns."""
     told: list[Sequence[str]] = []
     monkeypatch.setattr(node, "run", lambda _, doubts, notes: told.append(doubts) or 0)
     arguments = ("--name", "n1", "--data-dir", tmp_path)
@@ -174,13 +190,16 @@ def test_a_misspelt_variable_stops_the_first_start_and_no_other(
     assert refused.exit_code == 2
     assert "did you mean RAFTKV_INITIAL_CLUSTER?" in refused.output
     assert told == []
+    # An unknown variable that resembles no setting gives only a warning.
     assert call(*arguments, RAFTKV_VERSION="1").exit_code == 0
-    (tmp_path / "log").mkdir()  # it knows its cluster
+    # A node that has a log already knows its cluster.
+    (tmp_path / "log").mkdir()
     assert call(*arguments, **misspelt).exit_code == 0
-    assert [["RAFTKV_VERSION" in "".join(doubts), "INITIALCLUSTER" in "".join(doubts)] for doubts in told] == [
-        [True, False],
-        [False, True],
-    ]
+    about_version, about_cluster = ("".join(doubts) for doubts in told)
+    assert "RAFTKV_VERSION" in about_version
+    assert "INITIALCLUSTER" not in about_version
+    assert "RAFTKV_VERSION" not in about_cluster
+    assert "INITIALCLUSTER" in about_cluster
 
 
 def test_a_missing_setting_is_told_with_the_variable_that_was_meant(started: list[NodeConfig]) -> None:
@@ -213,7 +232,9 @@ def test_a_node_does_not_run_without_its_assertions(tmp_path: Path) -> None:
     "field", [each for each in fields(NodeConfig) if "etcd" in each.metadata], ids=lambda f: f.name
 )
 def test_the_second_spelling_of_a_flag_leads_to_its_own_key(monkeypatch, tmp_path, field):
-    told, spelling = [], field.metadata["etcd"]
+    """etcd's name for a setting works only as a flag. In the file or in a RAFTKV_ variable, it gets a suggestion."""
+    told = []
+    spelling = field.metadata["etcd"]
     monkeypatch.setattr(node, "run", lambda _, doubts, notes: told.extend(doubts) or 0)
     (tmp_path / "node.toml").write_text(f'{spelling} = "1"')
     assert f"did you mean {field.name!r}?" in call("--config", tmp_path / "node.toml").output
@@ -222,4 +243,5 @@ def test_the_second_spelling_of_a_flag_leads_to_its_own_key(monkeypatch, tmp_pat
 
 
 def test_a_second_spelling_stops_no_start_that_used_to_work(started, tmp_path):
+    """A RAFTKV_ variable with etcd's name for a setting is ignored, and must not keep a new node from starting."""
     assert call("--name", "n1", "--data-dir", tmp_path, RAFTKV_SNAPSHOT_COUNT="5").exit_code == 0

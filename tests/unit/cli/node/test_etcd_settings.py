@@ -1,4 +1,8 @@
-"""etcd's flags, variables and YAML file start a node; what cannot be honoured is noted or refused."""
+"""etcd's flags, variables and YAML file start a node; what cannot be honoured is noted or refused.
+
+The real command parses its input, but no node runs. `etcd_flags` is the product's table of how it treats each flag of
+etcd. etcd_flags.txt lists the flags of etcd 3.4 to 3.7, with a "!" after each boolean one.
+"""
 
 from pathlib import Path
 
@@ -59,25 +63,31 @@ SAMPLE = {
 }
 
 
-class Start:
-    """Runs the command up to where it would run the node."""
+class NodeCommand:
+    """Runs `raftkv node` up to where it would run the node. `warnings` and `notes` have what the node would log."""
 
     def run(self, config, warnings, notes):
-        self.config, self.warnings, self.notes = config, warnings, "\n".join(notes)
+        """Stand in for `node.run`, and record its arguments."""
+        self.config = config
+        self.warnings = warnings
+        self.notes = "\n".join(notes)
         return 0
 
     def invoke(self, line, yaml=None, **variables):
+        """Run the command with the flags in `line`, these variables, and optionally a file etcd.yml."""
         if yaml is not None:
             Path("etcd.yml").write_text(yaml)
             line += " --config-file etcd.yml"
         return CliRunner().invoke(command, line.split(), env=variables)
 
     def __call__(self, *arguments, **keywords):
+        """Assert that the command succeeds, and return the node's configuration."""
         result = self.invoke(*arguments, **keywords)
         assert result.exit_code == 0, (result.output, result.exception)
         return self.config
 
     def refusal(self, *arguments, **keywords):
+        """Assert that the command fails with a usage error, and return its output."""
         result = self.invoke(*arguments, **keywords)
         assert result.exit_code == 2, (result.output, result.exception)
         return result.output
@@ -86,7 +96,7 @@ class Start:
 @pytest.fixture
 def start(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(node, "run", (starter := Start()).run)
+    monkeypatch.setattr(node, "run", (starter := NodeCommand()).run)
     return starter
 
 
@@ -94,15 +104,18 @@ def test_the_table_has_exactly_the_flags_of_etcd():
     assert {etcd_flags.flag_named(flag.rstrip("!")) for flag in ALL_FLAGS} == etcd_flags.FLAGS
     booleans = {etcd_flags.flag_named(flag[:-1]) for flag in ALL_FLAGS if flag.endswith("!")}
     assert booleans == etcd_flags.BOOLEANS - etcd_flags.FEATURE_GATES
+    # No flag appears in two rules.
     assert len(etcd_flags.RULE_BY_NAME) == sum(len(rule.names.split()) for rule in etcd_flags.RULES)
 
 
 def test_what_the_table_promises_exists():
+    """Each flag that the table calls a setting is an option of the command, except two that are translated."""
     options = {name.lstrip("-") for param in command.params for name in param.opts}
     honoured = {
         name for name, rule in etcd_flags.RULE_BY_NAME.items() if rule.treatment is etcd_flags.Treatment.SETTING
     }
     assert honoured - {"debug", "feature-gates"} == options & etcd_flags.FLAGS
+    # The interval that the table's messages state is the one that the corruption check really uses.
     assert etcd_flags.CORRUPTION_CHECK_S == ROUND_PAUSE_S
 
 
@@ -115,13 +128,20 @@ def test_what_the_table_promises_exists():
 )
 def test_kubeadms_command_line(start, more):
     config = start(KUBEADM + more)
-    assert (config.client_urls, config.peer_urls) == (["https://192.0.2.10:2379"], ["https://192.0.2.10:2380"])
-    assert (config.listen_metrics_urls, config.watch_progress_notify_interval) == ("127.0.0.1:2381", 5)
+    assert config.client_urls == ["https://192.0.2.10:2379"]
+    assert config.peer_urls == ["https://192.0.2.10:2380"]
+    assert config.listen_metrics_urls == "127.0.0.1:2381"
+    assert config.watch_progress_notify_interval == 5
     assert config.client_cert_auth
+    # The initial corruption check is not a setting, and gets a note.
     assert "is always on: the leader compares" in start.notes
 
 
 def test_debians_variables_and_others_that_are_no_settings(start):
+    """Quotes and carriage returns are stripped. Unknown variables get a warning, except those that Kubernetes sets.
+
+    The sole member `default` of the initial cluster takes the node's name.
+    """
     config = start(
         "",
         ETCD_NAME="host.example",
@@ -136,7 +156,9 @@ def test_debians_variables_and_others_that_are_no_settings(start):
         ETCD_SERVICE_HOST="10.0.0.1",
         ETCD_METRICS_PORT_2381_TCP_PORT="2381",
     )
-    assert (list(config.initial_cluster), config.cert_file, config.key_file) == (["host.example"], "c", "k")
+    assert list(config.initial_cluster) == ["host.example"]
+    assert config.cert_file == "c"
+    assert config.key_file == "k"
     unknown = [text.split("'")[1] for text in start.warnings if text.startswith("'ETCD")]
     assert unknown == ["ETCD_UNSUPPORTED_ARCH", "ETCD_VERSION"]
 
@@ -145,13 +167,17 @@ def test_debians_variables_and_others_that_are_no_settings(start):
 def test_the_sample_file(start, encoding):
     Path("etcd.yml").write_text("".join(f"{key}: {value}\n" for key, value in SAMPLE.items()), encoding, newline="\r\n")
     config = start("", ETCD_CONFIG_FILE="etcd.yml")
-    assert (config.name, config.data_dir, config.log_level) == ("default", Path("default.etcd"), "debug")
+    assert config.name == "default"
+    assert config.data_dir == Path("default.etcd")
+    assert config.log_level == "debug"
     assert config.cipher_suites.count("TLS_") == 2
+    # A quota of 0 means etcd's default, 2 GiB.
     assert config.quota_backend_bytes == 2 << 30
     assert "enable-pprof in etcd.yml has no effect" in start.notes
 
 
 def test_the_sections_and_numbers_of_the_file(start):
+    """Nested sections become flat settings. A bare duration is in nanoseconds, and null means the default."""
     config = start(
         "",
         """
@@ -166,10 +192,15 @@ def test_the_sections_and_numbers_of_the_file(start):
         peer-crl-file: NULL
         """,
     )
-    assert (config.cert_file, config.client_cert_auth, config.client_cert_allowed_cn) == ("c", True, "x")
-    assert (config.peer_trusted_ca_file, config.peer_cert_allowed_hostname) == ("pa", "y,z")
-    assert (config.watch_progress_notify_interval, config.quota_backend_bytes) == (5, 8 << 30)
-    assert (config.data_dir, config.peer_crl_file) == (Path("n1.etcd"), "")
+    assert config.cert_file == "c"
+    assert config.client_cert_auth is True
+    assert config.client_cert_allowed_cn == "x"
+    assert config.peer_trusted_ca_file == "pa"
+    assert config.peer_cert_allowed_hostname == "y,z"
+    assert config.watch_progress_notify_interval == 5
+    assert config.quota_backend_bytes == 8 << 30
+    assert config.data_dir == Path("n1.etcd")
+    assert config.peer_crl_file == ""
 
 
 def test_anchors_and_merge_keys(start):
@@ -186,8 +217,11 @@ def test_anchors_and_merge_keys(start):
           crl-file: *ca
         """,
     )
-    assert (config.cert_file, config.peer_cert_file, config.peer_key_file) == ("c", "pc", "k")
-    assert (config.peer_crl_file, config.max_txn_ops) == ("a", 7)
+    assert config.cert_file == "c"
+    assert config.peer_cert_file == "pc"
+    assert config.peer_key_file == "k"
+    assert config.peer_crl_file == "a"
+    assert config.max_txn_ops == 7
 
 
 @pytest.mark.parametrize(
@@ -204,15 +238,20 @@ def test_anchors_and_merge_keys(start):
     ],
 )
 def test_numbers_duplicates_and_null(start, yaml, expected):
+    """The last of several values wins, null restores the default of 128, and of a list of merges the first wins."""
     assert start(NODE, yaml).max_txn_ops == expected
 
 
 def test_text_stays_text(start):
+    """A quoted 'null' and a token that looks octal stay strings, while y and N are booleans."""
     config = start("", "name: 'null'\ninitial-cluster-token: 010\ndebug: y\nauto-tls: N")
-    assert (config.name, config.initial_cluster_token, config.log_level) == ("null", "010", "debug")
+    assert config.name == "null"
+    assert config.initial_cluster_token == "010"
+    assert config.log_level == "debug"
 
 
 def test_http_urls_follow_the_rules_of_client_addresses(start):
+    """These URLs need their own port and, for https, a certificate. A public one without TLS counts as exposed."""
     flag = "--listen-client-http-urls"
     assert "ports must differ" in start.refusal(f"{NODE} {flag}=http://127.0.0.1:2379")
     assert "--cert-file" in start.refusal(f"{NODE} {flag}=https://127.0.0.1:1")
@@ -221,8 +260,10 @@ def test_http_urls_follow_the_rules_of_client_addresses(start):
 
 
 def test_precedence(start):
+    """Each step adds a source that overrides all earlier ones: ETCD_ variable, YAML, TOML, RAFTKV_ variable, flag."""
     Path("node.toml").write_text("max_txn_ops = 3")
-    line, keywords = NODE, {}
+    line = NODE
+    keywords = {}
     for expected, more, more_keywords in (
         (1, "", {"ETCD_MAX_TXN_OPS": "1"}),
         (2, "", {"yaml": "max-txn-ops: 2"}),
@@ -230,8 +271,10 @@ def test_precedence(start):
         (4, "", {"RAFTKV_MAX_TXN_OPS": "4"}),
         (5, " -max-txn-ops 5", {}),
     ):
-        line, keywords = line + more, {**keywords, **more_keywords}
+        line = line + more
+        keywords = {**keywords, **more_keywords}
         assert start(line, **keywords).max_txn_ops == expected
+    # Booleans follow the same order. A flag even overrides a variable that would be refused.
     assert start(f"{NODE} {TLS}", ETCD_CLIENT_CERT_AUTH="1").client_cert_auth
     assert not start(f"{NODE} {TLS} --client-cert-auth=false", RAFTKV_CLIENT_CERT_AUTH="true").client_cert_auth
     assert start(f"{NODE} --auto-tls=false", ETCD_AUTO_TLS="true")
@@ -275,6 +318,10 @@ def test_precedence(start):
     ],
 )
 def test_values_and_spellings(start, flags, expected):
+    """Flags are read as etcd reads them. `expected` has fields of the configuration; if empty, the node only starts.
+
+    The last of repeated flags wins. An empty value or 0 means the default, and a negative quota means no limit.
+    """
     config = start(f"{NODE} {flags}")
     assert {name: getattr(config, name) for name in expected} == expected
 
@@ -312,6 +359,7 @@ def test_a_refusal_is_the_same_by_flag_variable_and_file(start, flag, value, adv
         (f"{flag} in etcd.yml", start.refusal(NODE, f"{flag}: {value}")),
     ):
         assert advice in output
+        # The error names its source, unless it is about another setting that is missing.
         assert origin in output or "missing" in output
 
 

@@ -17,24 +17,29 @@ from raftkv.cli.printing import progress
 from raftkv.cli.printing.live_text import LiveText
 from raftkv.local.status import NodeRow
 
-pytestmark = pytest.mark.parametrize("columns", [80, 60])
+pytestmark = [pytest.mark.parametrize("columns", [80, 60]), pytest.mark.usefixtures("misleading_width")]
 
 
-@pytest.fixture(autouse=True)
-def _variables(monkeypatch):
+@pytest.fixture
+def misleading_width(monkeypatch):
+    """Set $COLUMNS to more than the screen has. The displays must ask the terminal for its size."""
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "200")
 
 
 @contextlib.contextmanager
 def terminal(columns: int, redirect=contextlib.redirect_stdout) -> Iterator[Callable[[], list[str]]]:
-    """Yield a function that returns the rows with text, including those that have scrolled away."""
+    """Redirect a stream to a screen of 12 rows, and yield a function that returns the rows with text.
+
+    The result includes rows that have scrolled away, so a redraw that leaves old text behind shows there.
+    """
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (12, columns))
     screen = pyte.HistoryScreen(columns, 12)
     emulator = pyte.ByteStream(screen)
 
     def look() -> list[str]:
+        # The NUL byte marks the end of what has been written so far.
         os.write(theirs, b"\0")
         data = b""
         while not data.endswith(b"\0"):
@@ -47,6 +52,7 @@ def terminal(columns: int, redirect=contextlib.redirect_stdout) -> Iterator[Call
 
 
 def test_long_lines_are_shown_once_and_in_full(columns):
+    """Each `show` replaces the previous text exactly, whether that wrapped, filled its row, or had wide characters."""
     with terminal(columns) as look:
         click.echo("banner")
         live = LiveText()
@@ -56,12 +62,14 @@ def test_long_lines_are_shown_once_and_in_full(columns):
 
 
 def test_more_lines_than_the_screen_has(columns):
+    """Text of 19 rows is cut off to fit the screen, so that redrawing it does not scroll copies away."""
     with terminal(columns) as look:
         live = LiveText()
         for _ in range(3):
             live.show(["table", *["x" * 90] * 9])
             rows = look()
-            assert (rows.count("table"), rows[-1]) == (1, "… enlarge the window for more")
+            assert rows.count("table") == 1
+            assert rows[-1] == "… enlarge the window for more"
 
 
 def test_the_table_drops_columns_to_keep_a_node_on_one_row(columns, monkeypatch, tmp_path):
@@ -74,6 +82,7 @@ def test_the_table_drops_columns_to_keep_a_node_on_one_row(columns, monkeypatch,
     assert {"ROLE", "CLIENTS", "TERM", "LAG"} <= set(lines[0].split())
     monkeypatch.setattr("raftkv.local.control.fetch_status", lambda _: rows)
     monkeypatch.setattr("raftkv.cli.local.cluster._fetch_faults", lambda _: [])
+    # `cluster status` prints that narrow table, because it finds the width of the terminal.
     with terminal(columns) as look:
         status.callback(tmp_path, "simple", watch=False)
         assert look()[:3] == [click.unstyle(line).rstrip() for line in lines]

@@ -79,6 +79,7 @@ def test_sizes(count: int | None, text: str) -> None:
 
 
 def test_ranges() -> None:
+    """As in etcd, an empty end means a single key, and the byte 0 leaves the range open at that side."""
     assert parse_key_range("a", None, prefix=False, from_key=False) == (b"a", b"")
     assert parse_key_range("a", "c", prefix=False, from_key=False) == (b"a", b"c")
     assert parse_key_range("", None, prefix=True, from_key=False) == (b"\0", b"\0")
@@ -96,6 +97,7 @@ def test_the_node_table_shows_what_the_process_is() -> None:
         NodeRow(
             "n1", "running", "leader", "h:1", "h:2", pid=5, term=2, commit=9, applied=9, lag=0, rss_bytes=50_000_000
         ),
+        # A negative exit code is the number of the signal that killed the process.
         NodeRow("n2", "exited", "silent", "h:3", "h:4", exit_code=-9),
         NodeRow("n3", "exited", "silent", "h:5", "h:6", exit_code=70),
         NodeRow("n4", "paused", "silent", "h:7", "h:8", pid=6),
@@ -108,6 +110,7 @@ def test_the_node_table_shows_what_the_process_is() -> None:
 
 
 def test_a_followed_log_is_shown_in_whole_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log grows by a fragment whenever `tail` sleeps. An unfinished line is shown only without `follow`."""
     log = tmp_path / "node.log"
     log.write_text("one\ntw")
     further = iter(["o\nth", "re", "e\n"])
@@ -125,6 +128,7 @@ def test_a_followed_log_is_shown_in_whole_lines(tmp_path: Path, monkeypatch: pyt
 def test_the_command_that_ends_an_upgraded_cluster_names_its_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """The suggested command has a quoted --dir, unless the cluster is in the default directory."""
     monkeypatch.setenv("RAFTKV_CLUSTER_DIR", str(tmp_path / "default"))
     done = {"event": "done", "to": "raftkv 1", "pid": 7}
     for name, command in (("default", "raftkv cluster down"), ("a b", f"raftkv cluster down --dir '{tmp_path}/a b'")):

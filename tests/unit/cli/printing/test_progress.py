@@ -19,6 +19,7 @@ def row(name: str, role: str, applied: int | None, commit: int | None = None) ->
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pretend that stderr is a terminal, and remove the pauses between redraws and between polls."""
     monkeypatch.setattr(progress, "stderr_is_terminal", lambda: True)
     monkeypatch.setattr(catch_up_progress, "stderr_is_terminal", lambda: True)
     monkeypatch.setattr(progress, "REDRAW_INTERVAL_S", 0.0)
@@ -50,7 +51,10 @@ def test_the_progress_line_is_removed_even_after_an_interrupt(capsys: pytest.Cap
 
 @pytest.mark.usefixtures("terminal")
 def test_a_node_that_catches_up(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """It has caught up when it has applied what was committed at the beginning, even if more is written meanwhile."""
+    """A node has caught up when it has applied what was committed at the beginning, even if more is written meanwhile.
+
+    `looks` has the result of each poll. n2 is first seen at entry 20 with 100 committed, so it has 80 entries to go.
+    """
     looks = iter(
         [
             [row("n1", "no leader", 100), row("n2", "silent", None)],
@@ -62,6 +66,7 @@ def test_a_node_that_catches_up(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     monkeypatch.setattr(catch_up_progress, "fetch_status", lambda _: next(looks))
     catch_up_progress.show_catch_up_progress(Path(), ["n2"])
     assert next(looks, None) is None
+    # The first two parts are the empty text before the first redraw, and the line before any figures are known.
     told = capsys.readouterr().err.split(CLEAR)
     assert told[2:] == [
         "n2 catching up, log entries … 0 of 80, 0 %",
