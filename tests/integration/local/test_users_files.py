@@ -1,4 +1,9 @@
-"""`raftkv cluster` with real nodes, in a directory that is full of the user's files."""
+"""`raftkv cluster` with real nodes, in a directory that is full of the user's files.
+
+`Planted` creates the user's files, and `IN_CLUSTER_DIR` has names that resemble raftkv's own. `assert_intact` checks
+that they are unchanged, and `assert_alone` also that nothing else is there. `terminal.run` runs a real command with
+`terminal.directory` as the cluster's directory, and asserts its exit code.
+"""
 
 import pytest
 
@@ -11,7 +16,8 @@ UP = ("cluster", "up", "--nodes=1", "--base-port=0", "--detach")
 
 
 def test_the_users_files_survive_a_failed_start_a_run_and_the_removal(terminal, tmp_path):
-    planted, config = Planted(terminal.directory, *IN_CLUSTER_DIR), tmp_path / "cluster.toml"
+    planted = Planted(terminal.directory, *IN_CLUSTER_DIR)
+    config = tmp_path / "cluster.toml"
     config.write_text("[node]\nelecton_ms = 500\n")
     assert "--electon-ms" in terminal.run(*UP, "--tls", "--config", config, code=1)
     planted.assert_alone()
@@ -28,6 +34,7 @@ def test_the_users_files_survive_a_failed_start_a_run_and_the_removal(terminal, 
 
 @pytest.mark.parametrize("release", ["first_release", "last_release"])
 def test_a_cluster_that_an_earlier_release_runs_is_removed_by_todays_rule(terminal, request, release):
+    """The code of an earlier release starts the cluster. The current `down --remove` still spares the user's files."""
     code = request.getfixturevalue(release).directory
     Terminal(terminal.directory, cwd=code, PYTHONPATH=str(code)).run(*UP)
     planted = Planted(terminal.directory, "code/shop/app.py", "n1/notes.txt", "n1/data/snapshots/mine.backup")

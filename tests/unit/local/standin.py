@@ -1,7 +1,8 @@
-"""A test double for `raftkv node`: answers Status as a member of a cluster would, and stores nothing.
+"""A fake of `raftkv node`. It is a real process with real ports, which answers only Status and stores nothing.
 
-The leader is the first node of --initial-cluster whose peer port answers. Behaviour for tests by the environment:
-STANDIN_FAIL=TEXT (say TEXT and exit 3 at once), STANDIN_DEAF=1 (ignore SIGTERM).
+The leader is the first node of --initial-cluster whose peer port answers. Node number N reports term 7, the commit
+index 12 and the applied index 12 - N. With STANDIN_FAIL=TEXT, it prints TEXT and exits with 1 at once. With
+STANDIN_DEAF=1, it ignores SIGTERM.
 """
 
 from __future__ import annotations
@@ -72,7 +73,8 @@ def main() -> None:
     ended = threading.Event()
     deaf = bool(os.environ.get("STANDIN_DEAF"))
     signal.signal(signal.SIGTERM, lambda *_: None if deaf else ended.set())
-    server.start()  # last, because a test may send a signal as soon as the node is healthy
+    # The server starts last, because a test may send a signal as soon as the node is healthy.
+    server.start()
     while not ended.wait(0.05):
         pass
     listener.close()

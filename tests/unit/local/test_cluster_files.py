@@ -1,4 +1,12 @@
-"""A local cluster deletes and overwrites only its own files. The nodes are stand-ins, or never start."""
+"""A local cluster deletes and overwrites only its own files.
+
+`Planted` creates files of the user. Its `assert_intact` checks that they are unchanged, and `assert_alone` also that
+nothing else is there. `IN_CLUSTER_DIR` has names that resemble raftkv's own, but that raftkv does not need. `leave`
+creates empty files that stand for raftkv's own leftovers. `check_directory` is the check before a start, which raises
+if a file of the user is in the way.
+
+Most nodes are `STANDIN`, a fake process that only reports a healthy status, or `FAILING`, which exits at once.
+"""
 
 import fcntl
 import os
@@ -21,6 +29,7 @@ from tests.support.planted import IN_CLUSTER_DIR, Planted, leave
 
 STANDIN = (sys.executable, str(Path(__file__).with_name("standin.py")))
 FAILING = (sys.executable, "-c", "raise SystemExit('no such setting')")
+# These paths collide with the files that every cluster needs. The second list is needed only by `raftkv cluster`.
 OF_EVERY_CLUSTER = (
     *("cluster.json", "cluster.json/a", "cluster.json.new", "cluster.lock", "cluster-tls", "cluster-tls/ca.pem"),
     *("cluster-tls/root-key.pem", "n1", "n2/node.log", "n1/syncs.jsonl", "n1/data", "n2/data/store"),
@@ -65,6 +74,7 @@ def test_an_empty_lock_file_does_not_make_the_users_logs_ours(tmp_path):
     ],
 )
 def test_what_a_failed_first_start_has_left_is_not_in_the_way(tmp_path, files):
+    """raftkv recognizes its own leftovers by their content. They allow a start, and are removed with the cluster."""
     for path, text in zip(leave(tmp_path, *files), files.values(), strict=True):
         path.write_text(text)
     check_directory(tmp_path, ["n1"], tls=True, for_command=True)
@@ -92,6 +102,7 @@ def test_the_json_log_of_another_program_is_in_the_way(tmp_path, line):
 
 @pytest.mark.parametrize("tls", [False, True])
 def test_a_failed_first_start_removes_only_its_own_files(tmp_path, tls):
+    # The class does not need the names of the command. `code` is left out because the other files need it as a folder.
     planted = Planted(tmp_path, *IN_CLUSTER_DIR, *OF_THE_COMMAND[:-2], "code/origin.json")
     with pytest.raises(NodeExited):
         LocalCluster(2, directory=tmp_path, command=FAILING, tls=tls).start()
@@ -115,6 +126,7 @@ async def test_a_failed_first_start_keeps_the_data_that_a_node_had_before(tmp_pa
 
 
 async def test_a_cluster_runs_beside_the_users_files_and_is_removed_without_them(tmp_path):
+    """The user's files in cluster-tls are in the way only for a cluster with TLS."""
     planted = Planted(tmp_path / "raftkv-control-room", *IN_CLUSTER_DIR, "cluster-tls/ca.pem", "cluster-tls/root.pem")
     async with AsyncLocalCluster(1, directory=planted.root, command=STANDIN) as cluster, ControlServer(cluster):
         layout = cluster.layout
@@ -126,10 +138,15 @@ async def test_a_cluster_runs_beside_the_users_files_and_is_removed_without_them
 
 
 async def test_links_are_followed_only_in_the_place_of_fixed_folders(tmp_path):
+    """The user has linked parts of the cluster's directory to another disk. All links and files of the user survive.
+
+    raftkv works through links that stand for its folders of fixed names, and removes its own files behind them.
+    """
     disk = Planted(tmp_path / "disk", "code/a", "tls/a", "n1/a", "data/a", "log/a", "db/CURRENT", "copy/raftkv/a", "f")
     planted = Planted(tmp_path / "cluster")
     for name, target in {"code": "code", "cluster-tls": "tls", "n1": "n1"}.items():
         planted.link(name, disk.root / target)
+    # state-7 and new-12345678 have the form of generated names, so raftkv must not delete what is behind them.
     for name, target in {
         "n1/data": "data",
         "data/log": "log",
@@ -141,10 +158,12 @@ async def test_links_are_followed_only_in_the_place_of_fixed_folders(tmp_path):
     async with AsyncLocalCluster(1, directory=tmp_path / "link", command=STANDIN) as cluster:
         layout = cluster.layout
         await cluster.kill("n1")
+        # Links in the place of files must not be written through.
         layout.log("n1").unlink()
         for path in (layout.log("n1"), planted.root / "cluster.json.new"):
             path.symlink_to(disk.root / "f")
         await cluster.restart("n1")
+    # These files of raftkv lie behind the folders' links, and must be removed.
     cluster_certificates(disk.root / "tls", "127.0.0.1")
     leave(disk.root, "log/CURRENT", "code/new-abcd1234/raftkv/__init__.py")
     remove_cluster(layout)
@@ -162,6 +181,7 @@ def test_a_supervisor_that_ends_before_it_reports_leaves_its_error_and_no_log(tm
 
 
 def test_only_copies_of_the_code_are_removed(tmp_path):
+    """A cluster runs from a copy of raftkv in `code`. A new copy replaces old and unfinished ones, and nothing else."""
     planted = Planted(tmp_path, *IN_CLUSTER_DIR)
     leave(tmp_path / "code", "0.2.0-0123456789ab/raftkv/a.py", "0.9.0.dev1-0123456789ab/__main__.py")
     leave(tmp_path / "code", "new-k3_x9a0b/raftkv/a.py", "new-k3_x9a0b/__main__.py", "origin.json.new")
@@ -174,14 +194,20 @@ def test_only_copies_of_the_code_are_removed(tmp_path):
 
 
 def test_a_damaged_state_file_is_removed_only_beside_a_clusters_data(tmp_path):
+    """An unreadable cluster.json may be the user's file.
+
+    It counts as raftkv's only once a node's data lies beside it.
+    """
     planted = Planted(tmp_path, "cluster.json", "n2/node.log")
     leave(tmp_path, "cluster.lock")
-    assert call_raftkv("cluster", "down", "--remove", "--dir", tmp_path)[0] == 1
+    code, _, _ = call_raftkv("cluster", "down", "--remove", "--dir", tmp_path)
+    assert code == 1
     planted.assert_intact()
     leave(tmp_path, "n1/data/log.reached-5", "n1/node.log")
     assert "down --remove" in call_raftkv("cluster", "up", "--base-port=0", "--dir", tmp_path)[2].decode()
     code, out, _ = call_raftkv("cluster", "down", "--remove", "--dir", tmp_path)
-    assert (code, out.decode()) == (0, f"removed the cluster from {tmp_path}; other files stay\n")
+    assert code == 0
+    assert out.decode() == f"removed the cluster from {tmp_path}; other files stay\n"
     assert sorted(tmp_path.rglob("*")) == [tmp_path / "n2", tmp_path / "n2/node.log"]
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from raftkv.local import errors
 
+# An argument for each type that the errors' constructors have in their annotations.
 EXAMPLES = {
     "bool": True,
     "int": 3,

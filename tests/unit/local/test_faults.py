@@ -1,4 +1,4 @@
-"""The words for faults and scenarios, and the proxy."""
+"""The words for faults and scenarios, and the proxy that causes network faults."""
 
 from __future__ import annotations
 
@@ -30,6 +30,10 @@ NAMES = ("a", "b", "c")
     ],
 )
 async def test_the_links_of_a_target(kind: str, target: str, links: str) -> None:
+    """`links` has the affected directions among the nodes a, b and c. "ac" is the direction from a to c.
+
+    A single group is separated from all other nodes, and "a/c" separates only those two.
+    """
     assert " ".join(map("".join, (await make_node_fault(NAMES, kind, target, None)).links)) == links
 
 
@@ -51,12 +55,14 @@ async def test_a_wrong_fault_is_explained(kind: str, target: str, amount: str | 
 
 
 async def test_the_scenarios_of_the_checkout_are_in_the_package_and_can_be_drawn() -> None:
+    """Each step of each shipped scenario gives a valid fault when its random target and amount are drawn."""
     assert sorted(path.stem for path in ROOT.glob("cluster/chaos/*.toml")) == scenario.names()
     chance = random.Random(0)
     for step in (step for name in scenario.names() for step in scenario.load(name).steps):
         target = "a" if step.target == scenario.CLIENTS_TARGET else step.draw_target(NAMES, "a", 0, chance)
         if step.kind not in scenario.PROCESS_FAULTS:
             await make_node_fault(NAMES, step.kind, target, step.draw_amount(chance))
+    # "bridge" separates two pairs of five nodes, and the first pair has the leader c. The fifth node reaches both.
     left, right = scenario.load("bridge").steps[0].draw_target(list("abcde"), "c", 0, chance).split("/")
     assert "c" in left
     assert len({*left.split(","), *right.split(",")}) == 4
@@ -80,6 +86,8 @@ def test_a_wrong_scenario_is_explained(tmp_path: Path, content: str, text: str) 
 
 @pytest.fixture
 async def proxy() -> AsyncIterator[Proxy]:
+    """A real proxy in front of a server that echoes one line."""
+
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError):
             writer.write(await reader.readline())
@@ -92,6 +100,7 @@ async def proxy() -> AsyncIterator[Proxy]:
 
 
 async def exchange(proxy: Proxy) -> bytes:
+    """Send a line through the proxy, and return all that comes back before the connection ends."""
     reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
     with contextlib.closing(writer):
         writer.write(b"line\n")

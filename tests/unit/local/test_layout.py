@@ -1,3 +1,5 @@
+"""The topology file of a local cluster, its state file cluster.json, and its default directory."""
+
 from __future__ import annotations
 
 from pathlib import Path
@@ -20,8 +22,11 @@ SHIPPED = ROOT / "cluster" / "local.toml"
 
 
 def test_the_shipped_topology_is_read() -> None:
+    """The settings in the file's table [node] become flags of each node."""
     topology = read_topology(SHIPPED)
-    assert (topology.nodes, topology.base_port, topology.host) == (5, 2379, "127.0.0.1")
+    assert topology.nodes == 5
+    assert topology.base_port == 2379
+    assert topology.host == "127.0.0.1"
     assert topology.arguments == ("--heartbeat-ms", "50", "--election-ms", "400")
 
 
@@ -35,6 +40,7 @@ def test_a_boolean_setting_becomes_a_flag_without_a_value(
 
 
 def test_options_come_before_the_file() -> None:
+    """`with_options` takes the node count and the base port from the command line. None keeps the file's value."""
     assert Topology(nodes=5, base_port=1).with_options(3, None) == Topology(nodes=3, base_port=1)
     assert Topology(nodes=5, base_port=1).with_options(None, 0) == Topology(nodes=5, base_port=0)
 
@@ -62,6 +68,7 @@ def test_the_state_file_gives_back_what_it_took(tmp_path: Path) -> None:
     layout = Layout(tmp_path, "127.0.0.1", nodes_from_port(2379, 3))
     layout.save({"pid": 1, "socket": "/s"})
     assert read_state_file(tmp_path) == (layout, {"pid": 1, "socket": "/s"})
+    # Each node takes two consecutive ports, for clients and for peers.
     assert layout.nodes[1] == NodeSpec("n2", 2381, 2382)
     assert (tmp_path / "cluster.json").stat().st_mode & 0o777 == 0o600
 

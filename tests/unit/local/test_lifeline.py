@@ -1,3 +1,9 @@
+"""The lifeline kills a node when its supervisor dies.
+
+An environment variable names the supervisor's pid, and optionally a pipe whose other end the supervisor holds. `attach`
+reads that variable, and returns whether there is a supervisor.
+"""
+
 from __future__ import annotations
 
 import os
@@ -11,6 +17,7 @@ CHILD = "from raftkv.local import lifeline; print(lifeline.attach(), flush=True)
 
 
 def start(value: str, *descriptors: int) -> subprocess.Popen[bytes]:
+    """Start a child that attaches with this value of the variable, prints the result, and sleeps for a minute."""
     return subprocess.Popen(
         [sys.executable, "-c", CHILD],
         stdout=subprocess.PIPE,
@@ -20,6 +27,7 @@ def start(value: str, *descriptors: int) -> subprocess.Popen[bytes]:
 
 
 def test_the_pipe_ends_the_child_where_the_kernel_does_not() -> None:
+    """The parent stays alive, so Linux sends no signal. Closing the pipe alone must end the child, as on macOS."""
     read_end, write_end = os.pipe()
     with start(lifeline.variable_value(os.getpid(), read_end), read_end) as child:
         os.close(read_end)
@@ -30,6 +38,7 @@ def test_the_pipe_ends_the_child_where_the_kernel_does_not() -> None:
 
 
 def test_a_child_whose_parent_is_gone_already_ends_itself() -> None:
+    # No process has this pid.
     with start(lifeline.variable_value(1 << 22)) as child:
         assert child.wait(10) == 0
 

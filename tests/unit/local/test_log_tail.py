@@ -11,7 +11,9 @@ from raftkv.local import log_tail
 
 
 def test_no_line_is_lost_or_repeated_by_any_kind_of_rotation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    log, rotated = tmp_path / "node.log", tmp_path / "node.log.1"
+    """Whenever `tail` sleeps, the next step changes the log: it is created, truncated, renamed or deleted."""
+    log = tmp_path / "node.log"
+    rotated = tmp_path / "node.log.1"
 
     def append(path: Path, text: str) -> None:
         with path.open("a") as file:

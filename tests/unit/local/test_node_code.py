@@ -13,9 +13,11 @@ from raftkv.local.node_code import CodeOrigin
 
 
 def test_a_later_start_elsewhere_finds_the_same_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`code_origin(python, command)` turns a relative program, or one from PATH, into an absolute path."""
     program = tmp_path / "bin" / "python"
     program.parent.mkdir()
-    program.symlink_to(sys.executable)  # as in a virtual environment: the link itself must be kept
+    # The interpreter of a virtual environment is a link, which must not be resolved.
+    program.symlink_to(sys.executable)
     monkeypatch.chdir(tmp_path)
     assert code_origin("bin/python", None) == CodeOrigin(python=str(program))
     assert code_origin(None, "bin/python -m raftkv node") == CodeOrigin(command=(str(program), "-m", "raftkv", "node"))

@@ -1,3 +1,9 @@
+"""Reserving ports for local clusters.
+
+A reservation is a lock in a file that all processes share, and not a bound socket. A reserved port cannot be reserved
+again, even by the same process, so a successful `reserve_fixed` shows that the port was released.
+"""
+
 from __future__ import annotations
 
 import contextlib
@@ -24,6 +30,7 @@ def test_free_ports_are_distinct_and_outside_the_ephemeral_range() -> None:
     finally:
         first.release()
         second.release()
+        # A second release is harmless.
         second.release()
 
 
@@ -45,6 +52,7 @@ def test_a_failed_reservation_releases_its_ports() -> None:
 
 
 def test_a_host_that_is_not_of_this_machine_is_named_and_keeps_no_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fake socket fails to bind as it would for a foreign address."""
     free = ports.reserve_free(1)
     (port,) = free.ports
     free.release()
@@ -66,6 +74,7 @@ def test_another_process_cannot_reserve_a_port_until_it_is_released() -> None:
     code = f"from raftkv.local import ports; ports.reserve_fixed([({held.ports[0]}, 'x')])"
 
     def elsewhere() -> int:
+        """Try to reserve the port in a new process, and return its exit code."""
         return subprocess.run([sys.executable, "-c", code], capture_output=True, check=False).returncode
 
     assert elsewhere() == 1

@@ -14,6 +14,8 @@ from tests.support.waiting import TIMEOUT_S
 @pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
 @pytest.mark.parametrize("iterations", range(6))
 def test_a_connection_is_closed_at_any_stage_of_being_accepted(new_loop, iterations):
+    """The proxy stops 0 to 5 iterations of the event loop after a client connects. The client gets EOF or a reset."""
+
     async def connect_and_stop():
         with socket.create_server(("127.0.0.1", 0)) as target, socket.socket() as client:
             async with Proxy.in_front_of([f"127.0.0.1:{target.getsockname()[1]}"]) as (proxy,):

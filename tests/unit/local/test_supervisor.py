@@ -1,4 +1,11 @@
-"""The supervisor, with a stand-in for the node: what it does with processes, files and ports."""
+"""The supervisor of a local cluster: what it does with processes, files and ports.
+
+The supervisor is real. Most nodes are `STANDIN`, a fake process that only answers status requests. Its leader is the
+first node that is alive, in term 7, and node number N lags by N entries. With STANDIN_FAIL=TEXT, it prints TEXT and
+exits with 1. With STANDIN_DEAF, it ignores SIGTERM. A node that only sleeps never becomes healthy.
+
+Operations such as `kill` return the names of the nodes that they have affected.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +55,8 @@ def pids_of(rows: list[NodeRow]) -> list[int]:
 async def test_a_cluster_comes_up_shows_its_table_and_leaves_nothing() -> None:
     async with AsyncLocalCluster(3, command=STANDIN) as cluster:
         rows = await cluster.status(timeout_s=20)
-        directory, pids = cluster.directory, pids_of(rows)
+        directory = cluster.directory
+        pids = pids_of(rows)
         assert [row.name for row in rows] == ["n1", "n2", "n3"]
         assert [row.role for row in rows] == ["leader", "follower", "follower"]
         assert [row.lag for row in rows] == [1, 2, 3]
@@ -67,11 +75,15 @@ async def test_kill_pause_resume_restart_by_name_list_and_role() -> None:
         assert await cluster.kill("leader") == ["n1"]
         assert await cluster.wait_leader(other_than="n1") == "n2"
         row = (await cluster.status())[0]
-        assert (row.process, row.exit_code, row.pid) == ("exited", -signal.SIGKILL, None)
-        assert await cluster.kill("n1") == []  # nothing left to kill is no error
+        assert row.process == "exited"
+        assert row.exit_code == -signal.SIGKILL
+        assert row.pid is None
+        # Killing a node that is dead already is no error.
+        assert await cluster.kill("n1") == []
         assert await cluster.pause("n3") == ["n3"]
         row = (await cluster.status())[2]
-        assert (row.process, row.role) == ("paused", "silent")
+        assert row.process == "paused"
+        assert row.role == "silent"
         assert await cluster.resume("n3") == ["n3"]
         assert await cluster.restart("n1,n2") == ["n1", "n2"]
         assert [row.process for row in await cluster.status()] == ["running"] * 3
@@ -95,7 +107,8 @@ async def test_only_the_nodes_that_are_down_are_started() -> None:
         with pytest.raises(UnknownNode, match="'n9': no such node"):
             await cluster.start_nodes("n1,n9")
         assert await cluster.start_nodes("n2,n4,n5") == ["n2"]
-        socket.create_connection(("127.0.0.1", cluster.layout.nodes[1].client_port)).close()  # even without a quorum
+        # n2 is listening when the call returns, although there is no quorum.
+        socket.create_connection(("127.0.0.1", cluster.layout.nodes[1].client_port)).close()
         assert await cluster.start_nodes("followers") == ["n1", "n3"]
         rows = await cluster.status()
         assert [row.starts for row in rows] == [2, 2, 2, 1, 1]
@@ -104,7 +117,10 @@ async def test_only_the_nodes_that_are_down_are_started() -> None:
 
 @pytest.mark.slow
 async def test_resolve_waits_for_a_leader_while_a_majority_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """During an election, or if nodes answer late, one status call finds no leader."""
+    """During an election, or if nodes answer late, one status call finds no leader.
+
+    `looks` has the result of each call. With a majority running, the supervisor asks again. Without one, it asks once.
+    """
     async with AsyncLocalCluster(3, command=STANDIN) as cluster:
         looks: list[str | None] = [None, None, "n2"]
 
@@ -194,6 +210,7 @@ async def test_a_cluster_that_is_starting_keeps_its_data_and_says_so(
 
 
 def test_data_is_removed_only_while_no_supervisor_has_the_directory(tmp_path: Path) -> None:
+    """A supervisor holds the directory's lock, or the upgrade lock while it takes over. Either forbids the removal."""
     layout = Layout(tmp_path / "c", "127.0.0.1", nodes_from_port(2379, 1))
     for file in (LOCK_FILE, UPGRADE_LOCK_FILE):
         lock = take_lock(layout.directory, file)
@@ -209,6 +226,7 @@ def test_data_is_removed_only_while_no_supervisor_has_the_directory(tmp_path: Pa
 def test_a_lock_on_a_file_that_was_removed_meanwhile_is_taken_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The cluster is removed between the opening of the lock file and `flock`. The lock must still exclude others."""
     layout = Layout(tmp_path / "c", "127.0.0.1", nodes_from_port(2379, 1))
     layout.directory.mkdir()
     lock_file = fcntl.flock
@@ -239,6 +257,7 @@ async def test_a_kept_directory_is_taken_up_again_with_the_same_ports(tmp_path: 
 
 
 async def test_a_fixed_port_that_is_taken_is_named_and_nothing_starts(tmp_path: Path) -> None:
+    # Of two consecutive free ports, n1 would use the first for clients and the second for peers.
     port = free_row(2) + 1
     with socket.create_server(("127.0.0.1", port)):
         cluster = AsyncLocalCluster(2, directory=tmp_path / "c", base_port=port - 1, command=STANDIN)
@@ -282,7 +301,8 @@ def test_no_node_outlives_its_launcher_not_even_a_paused_one(number: signal.Sign
         assert not any(gone(pid) for pid in pids)
         launcher.send_signal(number)
         launcher.wait(30)
-    if sys.platform != "linux" and number != signal.SIGINT:  # only Linux can end a paused process with its parent
+    # Only Linux can end a paused process with its parent.
+    if sys.platform != "linux" and number != signal.SIGINT:
         os.kill(pids[2], signal.SIGCONT)
     wait_gone(pids)
 
@@ -316,6 +336,10 @@ with LocalCluster(1, command={command!r}) as cluster:
 
 @pytest.mark.slow
 def test_a_forked_child_leaves_the_cluster_to_its_parent() -> None:
+    """In `FORK`, a child may not kill a node, does not keep the directory's lock, and stops nothing when it exits.
+
+    The parent tests the lock by closing its own descriptor and locking the file anew, while the child is still alive.
+    """
     ended = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK.format(command=STANDIN)],
         capture_output=True,
@@ -326,10 +350,13 @@ def test_a_forked_child_leaves_the_cluster_to_its_parent() -> None:
     assert ended.returncode == 0, ended.stderr
     refused, ended_with, parent = ended.stdout.splitlines()
     assert refused.startswith("child: this cluster belongs to process")
-    assert (ended_with, parent) == ("child ended with 0", "parent: True running")
+    assert ended_with == "child ended with 0"
+    assert parent == "parent: True running"
 
 
 async def test_a_start_is_cancelled_just_as_a_node_refuses_its_connection(tmp_path, monkeypatch) -> None:
+    """The cancellation coincides with a refused connection. It must not be lost when that error is retried."""
+
     async def refuse(*_: object) -> None:
         asyncio.get_running_loop().call_soon(starting.cancel)
         monkeypatch.undo()
@@ -343,7 +370,10 @@ async def test_a_start_is_cancelled_just_as_a_node_refuses_its_connection(tmp_pa
 
 
 def test_memory_is_measured_without_proc_and_without_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A command would stall the event loop, and the demo would report that as the time of a failover."""
+    """Without /proc, as on macOS, the supervisor must not run `ps`, which the empty PATH makes impossible.
+
+    A command would stall the event loop, and the demo would report that as the time of a failover.
+    """
     node = process.NodeProcess("n1", ["sleep", "600"], tmp_path / "log")
     node.start()
     try:
@@ -356,6 +386,7 @@ def test_memory_is_measured_without_proc_and_without_a_command(tmp_path: Path, m
 
 @pytest.mark.parametrize("is_temporary", [True, False])
 async def test_a_failed_first_start_shows_the_error_and_names_no_removed_log(tmp_path, is_temporary):
+    """The log is removed with the failed cluster, so the error itself has the node's output, except for JSON lines."""
     text = '{"event": "starting"}\nthe cause\n' + "long " * 100 + "end"
     command = (sys.executable, "-c", f"raise SystemExit({text!r})")
     with pytest.raises(NodeExited, match=r"code 1: (long ){100}end \(earlier output: the cause\)$") as failure:

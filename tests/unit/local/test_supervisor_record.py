@@ -1,4 +1,8 @@
-"""A state file can outlive its supervisor. Another process may have the supervisor's pid by then."""
+"""A state file can outlive its supervisor. Another process may have the supervisor's pid by then.
+
+The supervisor's record in cluster.json therefore has its "pid" and also "born", the boot and the time at which it
+began. `of_this_process` makes such a record. During an upgrade, the record also names a "successor".
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,9 @@ def test_a_process_that_has_ended_is_not_alive_but_its_successor_may_be() -> Non
 
 
 def test_an_older_versions_record_counts_while_its_socket_answers(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)  # the whole path may be too long for a socket
+    """A record without "born" cannot be trusted by its pid, so the supervisor's control socket decides."""
+    # The whole path may be too long for a socket.
+    monkeypatch.chdir(tmp_path)
     path = Path("s")
     old = {"pid": os.getpid(), "socket": str(path)}
     assert not is_alive(old)
@@ -44,6 +50,8 @@ def test_an_older_versions_record_counts_while_its_socket_answers(tmp_path: Path
 
 
 def test_commands_ask_only_a_cluster_that_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The state file gives endpoints only if it is intact and its supervisor is alive."""
+    # The quotes are those that a .env file can leave.
     monkeypatch.setenv("RAFTKV_CLUSTER_DIR", f'"{tmp_path}"')
     layout = Layout(tmp_path, "127.0.0.1", nodes_from_port(2379, 1))
     layout.save(of_this_process(None))

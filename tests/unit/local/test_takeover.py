@@ -18,12 +18,14 @@ from raftkv.local.takeover import SuccessorSupervisor, _common_arguments
 
 @pytest.mark.parametrize("shared", [(), ("--rejoin",), ("--rejoin", "--heartbeat-ms", "60"), ("--max-txn-ops", "9")])
 def test_the_options_of_a_topology_file_are_found_again(shared: tuple[str, ...], tmp_path: Path) -> None:
+    """The successor reads the `shared` flags from a running node's command line, after the node's `own` flags."""
     node = NodeSpec("n1", 1, 2)
     own = Layout(tmp_path, "127.0.0.1", (node,)).arguments(node)
     command = [sys.executable, "-c", "print(flush=True); input()", *own, *shared]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        process.stdout.readline()  # for a moment after its start, a process has no command line
+        # For a moment after its start, a process has no command line.
+        process.stdout.readline()
         assert _common_arguments([process.pid]) == shared
         process.communicate(b"\n")
 
@@ -31,9 +33,14 @@ def test_the_options_of_a_topology_file_are_found_again(shared: tuple[str, ...],
 async def test_no_data_can_be_removed_while_the_supervisor_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The successor holds the upgrade lock until it has the directory's lock, so a removal fails at every moment.
+
+    The former supervisor is a mock. `take_lock_late` tries the removal just before the directory's lock is taken.
+    """
     layout = Layout(tmp_path / "c", "127.0.0.1", ())
     successor = SuccessorSupervisor(layout.directory)
-    successor._layout, successor._former = layout, AsyncMock()
+    successor._layout = layout
+    successor._former = AsyncMock()
     successor._lock_fd = take_lock(layout.directory, UPGRADE_LOCK_FILE)
     layout.save(None)
 

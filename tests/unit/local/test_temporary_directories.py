@@ -1,4 +1,8 @@
-"""What the start of a temporary cluster removes, and what it must leave alone."""
+"""What the start of a temporary cluster removes, and what it must leave alone.
+
+A temporary cluster lives in `raftkv-<supervisor's pid>-<8 random characters>`, which has a file cluster.lock. A start
+removes such directories whose supervisor no longer exists. No process has the pid 999999999.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ def test_only_directories_of_killed_supervisors_are_removed(tmp_path: Path, monk
     kept = [
         tmp_path / f"raftkv-{os.getpid()}-abcd_123",  # of a process that runs
         tmp_path / f"raftkv-{ended.pid}-12-21",  # such as raftkv-2026-12-21
-        tmp_path / "raftkv-20261221120000-abcd_123",
+        tmp_path / "raftkv-20261221120000-abcd_123",  # too long for a pid
         tmp_path / f"raftkv-{ended.pid}-mybackup" / "data",  # not a cluster's directory
     ]
     for directory in (left_behind, *kept):
@@ -35,10 +39,12 @@ def test_only_directories_of_killed_supervisors_are_removed(tmp_path: Path, monk
 
 
 def test_the_private_directory_of_another_user_is_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    foreign, stat = tmp_path / "raftkv-999999999-abcd_123", os.stat
+    foreign = tmp_path / "raftkv-999999999-abcd_123"
+    stat = os.stat
     foreign.mkdir()
 
-    def refuse_inside(path, **options):  # modes do not stop root, who may run this test
+    # File modes do not stop root, who may run this test.
+    def refuse_inside(path, **options):
         if Path(path).parent == foreign:
             raise PermissionError(errno.EACCES, "Permission denied")
         return stat(path, **options)
@@ -51,8 +57,10 @@ def test_the_private_directory_of_another_user_is_passed_over(tmp_path: Path, mo
 
 
 def test_a_users_cluster_whose_name_only_looks_temporary_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both names fit the pattern. Only the directory whose state file names that pid as its supervisor is removed."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    chosen, killed = tmp_path / "raftkv-999999999-mybackup", tmp_path / "raftkv-999999999-abcd_123"
+    chosen = tmp_path / "raftkv-999999999-mybackup"
+    killed = tmp_path / "raftkv-999999999-abcd_123"
     for directory, record in ((chosen, None), (killed, {"pid": 999999999})):
         directory.mkdir()
         (directory / "cluster.lock").touch()
