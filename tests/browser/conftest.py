@@ -12,7 +12,8 @@ from tests.browser.browsers import chromium_options
 PATIENCE_MS = 60_000
 
 
-@pytest.fixture(scope="module")  # not for the session: while Playwright's event loop runs, no async test can
+# This fixture cannot last for the session, because no async test can run while Playwright's event loop does.
+@pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     expect.set_options(timeout=PATIENCE_MS)
     with sync_playwright() as playwright:  # which closes its browsers

@@ -1,4 +1,8 @@
-"""The Jobs view agrees with what real schedulers have done, and controls them."""
+"""The Jobs view agrees with what real schedulers have done, and controls them.
+
+`page` is a tab of a real Chromium, and `expect` waits up to a minute for its condition. `serving` runs a command that
+serves the dashboard, and yields its URL. The job's name and error contain HTML, which the page must show as text.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration, pyt
 NAME = "reports/<img src=x>"
 ERROR = "<script>alert(1)</script>\u202e"
 SHOWN_ERROR = "ValueError: <script>alert(1)</script>\\u202e"
+# Periods count from 1970, so the next time of a job that runs every 100 years is in December 2069.
 NOT_SOON = 100 * 365 * 86400
 # Each run logs its process, and does what the file `order` says.
 SCHEDULER = """
@@ -57,6 +62,7 @@ def client() -> Iterator[Client]:
 
 @contextlib.contextmanager
 def jobs_view(page: Page, client: Client, folder: Path, *options: str) -> Iterator[None]:
+    """Run a dashboard with these options for the client's node, and open its Jobs view."""
     with (
         Terminal(folder / "none") as terminal,
         serving(terminal, "dashboard", "--no-open", "--endpoints", client.endpoints[0], *options) as url,
@@ -68,6 +74,7 @@ def jobs_view(page: Page, client: Client, folder: Path, *options: str) -> Iterat
 
 @contextlib.contextmanager
 def scheduler(client: Client, folder: Path, every: float) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a process that campaigns for the job `NAME`, which is due every `every` seconds."""
     command = [sys.executable, "-c", SCHEDULER, client.endpoints[0], NAME, str(every), ERROR]
     with subprocess.Popen(command, cwd=folder, env=environment()) as process:
         try:
@@ -81,10 +88,12 @@ def owner(process: subprocess.Popen[bytes]) -> str:
 
 
 def fact(page: Page, name: str) -> Locator:
+    """Return the value that the page shows under this label."""
     return page.locator(f"dt:text-is('{name}') + dd")
 
 
 def runs(page: Page, outcome: str = "") -> Locator:
+    """Return the buttons of the job's recent runs, oldest first, or only those with this outcome."""
     return page.get_by_role("group", name="Recent runs").get_by_role("button", name=outcome)
 
 
@@ -92,6 +101,7 @@ def test_the_history_agrees_with_what_ran_although_a_runner_was_killed(
     page: Page, client: Client, tmp_path: Path
 ) -> None:
     def run_now(order: str, outcome: str) -> None:
+        """Tell the next run what to do, request it on the page, and wait until the page shows this outcome."""
         (tmp_path / "order").write_text(order)
         count = runs(page).count()
         click(page, "Run now")
@@ -99,6 +109,7 @@ def test_the_history_agrees_with_what_ran_although_a_runner_was_killed(
         expect(runs(page).nth(count)).to_have_accessible_name(re.compile(f"^{outcome}"))
 
     def ran() -> list[int]:
+        """Return the pid of each run that has really started."""
         return [int(line) for line in (tmp_path / "ran").read_text().split()]
 
     attention = page.locator(".attention")
@@ -112,6 +123,7 @@ def test_the_history_agrees_with_what_ran_although_a_runner_was_killed(
         expect(fact(page, "Schedule")).to_have_text(blocking.Jobs(client).get(NAME).schedule)
         expect(fact(page, "Next time")).to_contain_text(re.compile(r"Dec 2069.* in [\d,]+ days"))
 
+        # A request that is cancelled in its dialog must not add a run.
         click(page, "Run now")
         click(page, "Cancel")
         run_now("succeed", "succeeded")
@@ -148,6 +160,7 @@ def test_the_history_agrees_with_what_ran_although_a_runner_was_killed(
 
 def test_pausing_stops_scheduled_runs_until_they_are_resumed(page: Page, client: Client, tmp_path: Path) -> None:
     def wait_for_a_scheduled_time() -> None:
+        """Wait until the runner has marked one more time as done, which it also does while the job is paused."""
         before = client.get(f"{NAME}/.schedule/done").value
         until(lambda: client.get(f"{NAME}/.schedule/done").value != before)
 
@@ -157,7 +170,8 @@ def test_pausing_stops_scheduled_runs_until_they_are_resumed(page: Page, client:
         expect(runs(page, "succeeded").first).to_be_visible()
         click(page, "Pause")
         expect(fact(page, "Next time")).to_have_text("none until it is resumed")
-        wait_for_a_scheduled_time()  # which the runner may have claimed before it saw the pause
+        # The runner may have claimed this time before it saw the pause.
+        wait_for_a_scheduled_time()
         wait_for_a_scheduled_time()
         count = len(log.read_text().split())
         wait_for_a_scheduled_time()
@@ -171,6 +185,8 @@ def test_pausing_stops_scheduled_runs_until_they_are_resumed(page: Page, client:
 def test_many_jobs_are_paged_and_filtered_on_a_phone_without_the_right_to_write(
     page: Page, client: Client, tmp_path: Path
 ) -> None:
+    """Of 23 jobs, a page shows 20. The failed job and the one without a process need attention."""
+
     def fail(_: object) -> None:
         raise ValueError("x" * 5000)
 
@@ -178,7 +194,8 @@ def test_many_jobs_are_paged_and_filtered_on_a_phone_without_the_right_to_write(
         blocking.LeaderTask(client, f"done/{number:02}", lambda _: None).run()
     with pytest.raises(ValueError, match="xxx"):
         blocking.LeaderTask(client, b"long/\xff" + b"n" * 100, fail).run()
-    client.put("old/.schedule/done", "2020-01-01T00:00:00+00:00")  # all that an earlier release leaves
+    # This key is all that an earlier release leaves of a job.
+    client.put("old/.schedule/done", "2020-01-01T00:00:00+00:00")
     page.set_viewport_size({"width": 360, "height": 740})
     names = page.locator("h2")
     with jobs_view(page, client, tmp_path):

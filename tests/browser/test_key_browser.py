@@ -1,4 +1,8 @@
-"""The Keys view, as a visitor uses it. tests/integration/dashboard/test_key_api.py has its guards, and etcd."""
+"""The Keys view, as a visitor uses it. tests/integration/dashboard/test_key_api.py has its guards, and etcd.
+
+`page` is a tab of a real Chromium, and `expect` waits up to a minute for its condition. The tests share one real node
+and its dashboard. The view groups keys into folders at "/", and shows 50 entries per page.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +42,14 @@ def client(terminal: Terminal) -> Iterator[Client]:
 
 
 def visit(page: Page, url: str, place: str) -> None:
-    """Follow a link in a browser that has the token from an earlier visit."""
+    """Open the view at `place`, which is a prefix and perhaps `?key=KEY`, with the token from an earlier visit."""
     address, _, token = url.partition("#token=")
     page.add_init_script(f"localStorage.token = '{token}'")
     page.goto(f"{address}#keys/{place}")
 
 
 def names(page: Page) -> Locator:
+    """Return the names of the listed keys and folders."""
     return page.locator(".entry-name")
 
 
@@ -53,6 +58,7 @@ def value(page: Page, label: str = "Value") -> Locator:
 
 
 def test_folders_links_and_the_back_button(page: Page, url: str, client: Client) -> None:
+    """Folders open by keyboard, an odd key's link has no token and survives a reload, and the list follows writes."""
     for key in (b"t/a", b"t/a/", b"t/a//b", b"t/a/\xff ?&token=%41#"):
         client.put(key, b"of " + key)
     visit(page, url, "t/")
@@ -84,7 +90,8 @@ def test_pages_search_and_hidden_values(page: Page, url: str, client: Client) ->
     client.txn().then(*(Put(f"p/Item{number:02}", "secret") for number in range(60))).commit()
     visit(page, url, "p/")
     expect(names(page)).to_have_count(50)
-    expect(page.get_by_text("about 60 keys")).to_be_visible()  # the count comes from the live feed
+    # The count comes from the live feed.
+    expect(page.get_by_text("about 60 keys")).to_be_visible()
     client.put("p/Item00", "secret too")
     expect(page.get_by_role("region", name="Live watch")).to_contain_text("10 bytes")
     assert "secret" not in page.content()
@@ -103,6 +110,7 @@ def test_pages_search_and_hidden_values(page: Page, url: str, client: Client) ->
 
 
 def test_json_is_formatted_and_compared_without_changing_it(page: Page, url: str, client: Client) -> None:
+    """The value has what a JSON parser would alter: a huge integer, 1.10, and numeric and repeated keys."""
     template = '{"id":1234567890123456789%d,"2":1.10,"1":"<b>{\\",</b>","1":[]}'
     for digit in range(3):
         client.put("json", template % digit)
@@ -113,12 +121,14 @@ def test_json_is_formatted_and_compared_without_changing_it(page: Page, url: str
     expect(value(page)).to_have_text(template % 2)
     click(page, "History")
     expect(page.locator("del, ins")).to_have_text(['"id": 12345678901234567891,', '"id": 12345678901234567892,'])
+    # Compared with the oldest version, only the last digit is marked.
     page.get_by_label("From").select_option(index=2)
     expect(page.locator("mark")).to_have_text(["0", "2"])
     expect(page.locator("main b")).to_have_count(0)
 
 
 def test_an_edit_changes_only_what_was_typed(page: Page, url: str, client: Client) -> None:
+    """One character is typed at the start. Line ends, invalid bytes and the formatting of JSON stay as they were."""
     values = [b"a\r\nb\r\n", b"a\r\nb\nc\r", b"\xef\xbb\xbf\\x41\\\xff\0", b'{"n":1e999,  "s":"\\u00e9\xc3\xa9"}\n']
     visit(page, url, "exact/")
     for number, original in enumerate(values):
@@ -133,6 +143,7 @@ def test_an_edit_changes_only_what_was_typed(page: Page, url: str, client: Clien
 
 
 def test_all_bytes_survive_as_text_and_in_an_address(page: Page, url: str) -> None:
+    """Random bytes go through the page's three conversions and back: as a value, as a key, and as part of a URL."""
     rng = random.Random(1)
     parts = [b"\\", b"x41", b"u0041", b"\r", b"\n", b"\r\n", b"%41", b"\xed\xa0\x80", b"\xc0\x80", b"\xf4\x90\x80\x80"]
     parts += [character.encode() for character in "é€😀\u202e\x85\ufeff\U000e0001"]
@@ -172,17 +183,20 @@ def test_a_conflict_shows_both_values(page: Page, url: str, client: Client) -> N
     page.get_by_role("textbox", name="Value").fill("mine")
     client.put("c/key", "theirs")
     page.get_by_role("link", name="Close").click()
-    names(page).click()  # the edit is still there, and still belongs to the first version
+    # The edit is still there, and still belongs to the first version.
+    names(page).click()
     click(page, "Save")
     expect(value(page, "Stored value")).to_have_text("theirs")
     expect(page.get_by_label("Your value")).to_have_value("mine")
-    expect(page.get_by_label("Your value")).to_be_focused()  # so that a second Enter overwrites nothing
+    # The focus is not on the button, so that a second Enter overwrites nothing.
+    expect(page.get_by_label("Your value")).to_be_focused()
     assert client.get("c/key").value == b"theirs"
     click(page, "Overwrite")
     expect(value(page)).to_have_text("mine")
 
 
 def test_deletions_are_confirmed(page: Page, url: str, client: Client) -> None:
+    """A key, and then a folder, changes while its dialog is open. The page shows the change and asks again."""
     client.txn().then(*(Put(key, "old") for key in ("d/f", "d/f/a", "d/f/b", "d/f/c/d"))).commit()
     visit(page, url, "d/f/?key=d/f/a")
     click(page, "Delete")
@@ -203,6 +217,7 @@ def test_deletions_are_confirmed(page: Page, url: str, client: Client) -> None:
 
 
 def test_another_cluster_is_read_only(page: Page, terminal: Terminal, client: Client) -> None:
+    """A dashboard that does not know the cluster as its local one offers no button that writes."""
     client.put("r/key", "shown")
     stranger = Terminal(terminal.directory.with_name("no-cluster"))
     with serving(stranger, "dashboard", "--no-open", "--endpoints", client.endpoints[0]) as own_url:

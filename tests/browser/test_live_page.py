@@ -1,4 +1,9 @@
-"""The page of `raftkv cluster up --open`, as a visitor uses it."""
+"""The page of `raftkv cluster up --open`, as a visitor uses it.
+
+`page` is a tab of a real Chromium, and `expect` waits up to a minute for its condition. The tests share one real
+cluster of three nodes, whose dashboard writes a small test load. A *story* is the page's account of a failover, which
+it can replay. `serving` runs another command that serves a page, and yields its URL.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,7 @@ def client(terminal: Terminal, url: str) -> Iterator[Client]:
 
 
 def card(page: Page, title: str) -> Locator:
+    """Return the part of the page that has this title."""
     return page.get_by_role("region", name=title, exact=True)
 
 
@@ -68,13 +74,17 @@ def visit(page: Page, url: str, view: str) -> None:
 
 
 def wait_healthy(page: Page) -> None:
+    """Wait until the page draws two followers, no broken link, and both directions between them and the leader."""
     expect(page.locator(".node.follower")).to_have_count(2)
     expect(page.locator(".link.broken")).to_have_count(0)
     expect(page.locator(".link.heard")).to_have_count(4)
 
 
 def wait_story_shows_down(url: str, name: str) -> None:
-    """The news of a kill may reach the story a second after the election, and only while the node is down."""
+    """Wait until the latest story shows this node as down.
+
+    The news of a kill may reach the story a second after the election, and only while the node is down.
+    """
     page = urlsplit(url)
     headers = {"authorization": page.fragment.replace("token=", "Bearer ")}
     with urlopen(Request(f"http://{page.netloc}/api/cluster", headers=headers), timeout=60) as frames:
@@ -87,6 +97,7 @@ def wait_story_shows_down(url: str, name: str) -> None:
 
 
 def test_only_the_page_that_the_command_opened_gets_in(page: Page, url: str, terminal: Terminal) -> None:
+    """Without a token, the page is refused. The address that the command opens has a ticket, which works only once."""
     page.goto(url.partition("#")[0])
     expect(page.get_by_text("Open the whole address")).to_be_visible()
     opened = terminal.directory.parent / "opened"
@@ -120,6 +131,7 @@ def test_kill_the_leader_read_the_story_and_save_it(page: Page, url: str, termin
     click(page, "Heal everything")
     wait_healthy(page)
 
+    # The saved file replays the failover offline, beginning with the killed node as the leader.
     page.goto(f"{page.url}{replay}")
     with page.expect_download() as download:
         click(page, "Save as one file")
@@ -143,7 +155,8 @@ def test_partition_and_heal(page: Page, url: str) -> None:
     expect(page.locator(".link.broken")).to_have_count(2)
     expect(card(page, "Last failover")).to_contain_text(fault)
     expect(card(page, "Last failover")).to_contain_text("is silent")
-    expect(card(page, "Logs")).to_contain_text("ends at entry")  # the node that is cut off falls behind
+    # The node that is cut off falls behind.
+    expect(card(page, "Logs")).to_contain_text("ends at entry")
     click(page, "Heal")
     wait_healthy(page)
     expect(card(page, "Logs")).not_to_contain_text("ends at entry")
@@ -154,6 +167,7 @@ def test_each_fault_of_a_node_by_keyboard(page: Page, url: str, terminal: Termin
     page.goto(url)
     wait_healthy(page)
     expect(page.locator(".flights")).to_have_count(0)
+    # Tab moves from the checkbox to the node n1, and Enter opens the menu of its faults.
     page.get_by_role("checkbox").press("Tab")
     page.keyboard.press("Enter")
     faults = page.get_by_role("list", name="Faults in force").get_by_role("listitem")
@@ -186,7 +200,8 @@ def test_a_key_changes_and_stays_text(page: Page, url: str, client: Client) -> N
     expect(card(page, "Keys").locator("td a")).to_have_text(["<b>price"])
     card(page, "Keys").locator("td a").click()
     page.get_by_label("Show values").check()
-    expect(card(page, "Keys")).to_contain_text(re.compile("1 key.*first", re.DOTALL))  # the count is from the feed
+    # The count comes from the live feed.
+    expect(card(page, "Keys")).to_contain_text(re.compile("1 key.*first", re.DOTALL))
     client.put(key, markup)
     expect(card(page, "Key").locator("pre")).to_have_text(markup)
     client.put(key, b"\xff\x00" + "\u202eé".encode())
@@ -198,6 +213,7 @@ def test_a_key_changes_and_stays_text(page: Page, url: str, client: Client) -> N
 
 
 def test_long_lists_have_pages(page: Page, url: str, client: Client) -> None:
+    """A page has 50 keys, so the second one has the last two."""
     client.txn().then(*(Put(f"many/{number:02}", "") for number in range(52))).commit()
     visit(page, url, "Keys")
     page.get_by_label("Prefix").fill("many/")
@@ -231,7 +247,8 @@ def test_a_lease_runs_down_and_ends(page: Page, url: str, client: Client) -> Non
     with client.lease(5.0) as lease:
         client.put("workers/me", "here", lease=lease.id)
         row = page.get_by_role("row", name=f"{lease.id:x}")
-        expect(row).to_contain_text(re.compile(r"[34]\.\d s of 5.0 sworkers/me"))  # it runs down between renewals
+        # The remaining time runs down between renewals.
+        expect(row).to_contain_text(re.compile(r"[34]\.\d s of 5.0 sworkers/me"))
     expect(row).to_have_count(0)
 
 
@@ -268,13 +285,15 @@ def test_the_dashboard_command_finds_all_nodes_from_one(page: Page, terminal: Te
         page.emulate_media(color_scheme="dark")
         page.goto(own_url)
         wait_healthy(page)
-        expect(page.get_by_role("button", name="Kill the leader")).to_have_count(0)  # it is not this user's cluster
+        # The dashboard does not know the cluster as its local one, so it offers no faults.
+        expect(page.get_by_role("button", name="Kill the leader")).to_have_count(0)
         expect(page.locator("body")).to_have_css("background-color", "rgb(10, 14, 23)")
         click(page, "Light or dark")
         expect(page.locator("body")).to_have_css("background-color", "rgb(243, 245, 249)")
         page.get_by_role("link", name="Jobs").click()
         expect(page.locator(".empty code")).to_contain_text(f"raftkv --endpoints {client.endpoints[0]} cron hello")
         page.get_by_role("link", name="Cluster", exact=True).click()
+    # The command has ended with the block, which the open page notices.
     expect(page.get_by_role("alert")).to_contain_text("Has it exited?")
 
 

@@ -1,4 +1,9 @@
-"""What the page tells an operator is true: each statement is compared with what the test has done to a real cluster."""
+"""What the page tells an operator is true: each statement is compared with what the test has done to a real cluster.
+
+`page` is a tab of a real Chromium, and `expect` waits up to a minute for its condition. A *story* is the dashboard's
+account of a failover. It "began" at a time of day. Its other times are milliseconds since then: "at" of each step,
+"elected", and "resumed", which is the end of a "gap" without writes.
+"""
 
 from __future__ import annotations
 
@@ -50,22 +55,27 @@ class Write(NamedTuple):
     revision: int
 
 
-class Cluster:
-    """A local cluster, whose faults do not go through its page."""
+class WatchedCluster:
+    """A local cluster of three real nodes, its dashboard and a client. Faults do not go through the page."""
 
     def __init__(self, terminal: Terminal, url: str, client: Client) -> None:
-        self.terminal, self.url, self.client = terminal, url, client
+        self.terminal = terminal
+        self.url = url
+        self.client = client
 
     def ask(self, operation: str, **arguments: Any) -> Any:
+        """Send a request to the cluster's supervisor, and return its response."""
         return ask_cluster(self.terminal.directory, operation, **arguments)
 
     def frame(self) -> dict[str, Any]:
+        """Return the data that the dashboard now sends to its page."""
         address, _, token = self.url.partition("#token=")
         request = urllib.request.Request(f"{address}api/cluster", headers={"authorization": f"Bearer {token}"})
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as lines:
             return json.loads(lines.readline())
 
     def story_after(self, term: int) -> dict[str, Any]:
+        """Wait for a story of a later term, and return the earliest one."""
         return until(lambda: [story for story in self.frame()["stories"] if story["term"] > term], "a story")[-1]
 
     def heal(self) -> None:
@@ -76,6 +86,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[list[Write]]:
+        """Write every 20 ms during the block, and yield the growing list of acknowledged writes."""
         writes: list[Write] = []
         done = threading.Event()
 
@@ -97,16 +108,17 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedCluster]:
     with Terminal(tmp_path_factory.mktemp("operator") / "cluster") as terminal:
         terminal.run("cluster", "up", "-n", "3", "--base-port", "0", "--detach")
         endpoints = [row["client"] for row in terminal.rows()]
         with serving(terminal, "dashboard", "--no-open") as url, Client(endpoints, timeout=60) as client:
-            yield Cluster(terminal, url, client)
+            yield WatchedCluster(terminal, url, client)
 
 
 @pytest.fixture
-def cluster(shared_cluster: Cluster, page: Page) -> Iterator[Cluster]:
+def watched(shared_cluster: WatchedCluster, page: Page) -> Iterator[WatchedCluster]:
+    """The shared cluster, whose page is open and shows all nodes in contact. It is healed after the test."""
     page.emulate_media(reduced_motion="reduce")
     page.set_viewport_size({"width": 1366, "height": 768})
     page.goto(shared_cluster.url)
@@ -120,6 +132,7 @@ def card(page: Page, title: str) -> Locator:
 
 
 def detail(page: Page) -> Locator:
+    """Return the sentence below the page's headline."""
     return page.locator(".heading p")
 
 
@@ -127,22 +140,25 @@ def fact(page: Page, member: str, name: str) -> Locator:
     return card(page, member).locator(f"dt:text-is('{name}') + dd")
 
 
-def true_leader(page: Page, cluster: Cluster) -> tuple[str, int]:
+def true_leader(page: Page, watched: WatchedCluster) -> tuple[str, int]:
     """Wait until the headline names the node that really leads, and return its name and term."""
 
     def agreed() -> list[tuple[str, int]]:
-        leaders = [(row["name"], row["term"]) for row in cluster.ask("status") if row["role"] == "leader"]
+        leaders = [(row["name"], row["term"]) for row in watched.ask("status") if row["role"] == "leader"]
         return [each for each in leaders if page.locator("h1").inner_text() == "{} leads term {}".format(*each)]
 
     return until(agreed)[0]
 
 
-def wait_whole(page: Page, cluster: Cluster) -> tuple[str, int]:
+def wait_whole(page: Page, watched: WatchedCluster) -> tuple[str, int]:
+    """Wait until the page shows all nodes in contact. Return the leader's name and term."""
     expect(detail(page)).to_have_text(ALL_IN_CONTACT)
-    return true_leader(page, cluster)
+    return true_leader(page, watched)
 
 
 def check_against_writes(story: dict[str, Any], writes: list[Write]) -> None:
+    """Check that the story's last and first write and its gap agree with the writes that the client has seen."""
+
     def step(start: str) -> tuple[float, int, bool] | None:
         """The time and revision of a write, and whether that revision is exact."""
         for each in story["steps"]:
@@ -150,19 +166,24 @@ def check_against_writes(story: dict[str, Any], writes: list[Write]) -> None:
                 return story["began"] + each["at"] / 1000, int(each["text"].split()[-1]), ": rev" in each["text"]
         return None
 
-    last, first, elected = step("Last write"), step("First write"), story["began"] + story["elected"] / 1000
+    last = step("Last write")
+    first = step("First write")
+    elected = story["began"] + story["elected"] / 1000
     before = [write.revision for write in writes if write.ended < elected - CLOCK_ERROR_S]
     after = [write.revision for write in writes if write.started > elected + CLOCK_ERROR_S]
     if last:
         assert all(last[1] < revision for revision in after), story
     if first:
         assert all(revision < first[1] for revision in before), story
+        # If the first write's revision is exact, no write that began after the election has a lower one.
         assert not first[2] or all(first[1] <= revision for revision in after), story
     if last and first:
         assert last[1] < first[1], story
     if story["gap"] is not None:
         resumed = story["began"] + story["resumed"] / 1000
-        since, to = resumed - story["gap"] / 1000 + CLOCK_ERROR_S, resumed - CLOCK_ERROR_S
+        since = resumed - story["gap"] / 1000 + CLOCK_ERROR_S
+        to = resumed - CLOCK_ERROR_S
+        # No write began and ended within the gap.
         assert not [write for write in writes if since < write.started and write.ended < to], story
 
 
@@ -183,70 +204,77 @@ def test_every_kind_of_fault_is_covered() -> None:
     assert set(INJECTED_FAULTS) <= {*DEPOSING, *HARMLESS, "full-disk"}
 
 
-def test_faults_that_depose_the_leader(page: Page, cluster: Cluster) -> None:
+def test_faults_that_depose_the_leader(page: Page, watched: WatchedCluster) -> None:
+    """After each fault, the page names the absent node and the true new leader, and its story begins with the fault."""
+
     def story_of(old: str, term: int) -> dict[str, Any]:
         def matching() -> list[dict[str, Any]]:
             return [
                 each
-                for each in cluster.frame()["stories"]
+                for each in watched.frame()["stories"]
                 if each["term"] > term and each["title"].endswith(f" from {old}")
             ]
 
         return until(matching, f"the story of {old}")[0]
 
     unexplained = []
-    with cluster.writing() as writes:
+    with watched.writing() as writes:
         for kind, (arguments, absence, cause) in DEPOSING.items():
-            _, term = wait_whole(page, cluster)
+            _, term = wait_whole(page, watched)
             if arguments:
-                links = cluster.ask("inject", kind=kind, **arguments)["links"]
+                links = watched.ask("inject", kind=kind, **arguments)["links"]
                 (old,) = [name for name in NAMES if all(name in link for link in links)]
             else:
-                (old,) = cluster.ask(kind, target="leader")
+                (old,) = watched.ask(kind, target="leader")
             expect(detail(page)).to_contain_text(f"2 of 3 nodes in contact; a write needs 2. {old} {absence}.")
-            assert true_leader(page, cluster)[0] != old
+            assert true_leader(page, watched)[0] != old
+            # The old leader's lag is not zero.
             expect(card(page, "Logs").get_by_role("row", name=old).locator(".number")).to_have_text(
                 re.compile("^[1-9]")
             )
             if not any(re.search(cause, step["text"]) for step in story_of(old, term)["steps"] if step["at"] == 0):
                 unexplained.append(kind)
-            cluster.heal()
-    assert len(unexplained) <= 2, unexplained  # on a busy machine, an election may begin just before its fault
-    stories = cluster.frame()["stories"]
+            watched.heal()
+    # On a busy machine, an election may begin just before its fault.
+    assert len(unexplained) <= 2, unexplained
+    stories = watched.frame()["stories"]
     assert any("First write" in step["text"] for story in stories for step in story["steps"])
     for story in stories:
         check_against_writes(story, writes)
 
 
-def test_harmless_faults_are_listed_and_not_blamed_for_a_kill(page: Page, cluster: Cluster) -> None:
-    texts = [cluster.ask("inject", kind=kind, target="leader", amount=HARMLESS[kind])["text"] for kind in HARMLESS]
+def test_harmless_faults_are_listed_and_not_blamed_for_a_kill(page: Page, watched: WatchedCluster) -> None:
+    texts = [watched.ask("inject", kind=kind, target="leader", amount=HARMLESS[kind])["text"] for kind in HARMLESS]
     expect(page.get_by_role("list", name="Faults in force").locator("span")).to_have_text(texts, ignore_case=True)
-    _, term = wait_whole(page, cluster)
-    assert abs(cluster.frame()["at"] - cluster.frame()["leader"]["since"]) < 600  # despite the leader's clock
-    cluster.ask("kill", target="leader")
-    steps = [step["text"].lower() for step in cluster.story_after(term)["steps"]]
+    _, term = wait_whole(page, watched)
+    # The leader's clock is an hour ahead, which must not shift the time since which it leads.
+    assert abs(watched.frame()["at"] - watched.frame()["leader"]["since"]) < 600
+    watched.ask("kill", target="leader")
+    steps = [step["text"].lower() for step in watched.story_after(term)["steps"]]
+    # If the nodes have noticed the kill, no step of the story may be one of the harmless faults.
     assert not set(steps) & set(texts) or not any("is gone" in step for step in steps), steps
 
 
-def test_a_follower_that_is_not_heard_and_a_cluster_without_a_majority(page: Page, cluster: Cluster) -> None:
-    follower = cluster.terminal.one_with("follower")
-    cluster.ask("inject", kind="cut", target=f"{follower}:all")  # it still hears the leader
+def test_a_follower_that_is_not_heard_and_a_cluster_without_a_majority(page: Page, watched: WatchedCluster) -> None:
+    follower = watched.terminal.one_with("follower")
+    # The follower still hears the leader.
+    watched.ask("inject", kind="cut", target=f"{follower}:all")
     expect(detail(page)).to_contain_text(f"2 of 3 nodes in contact; a write needs 2. {follower} is out of contact.")
-    cluster.ask("inject", kind="partition", target="n1/n2/n3")
+    watched.ask("inject", kind="partition", target="n1/n2/n3")
     expect(page.locator("h1")).to_have_text("No leader")
-    cluster.ask("pause", target="n1,n3")
+    watched.ask("pause", target="n1,n3")
     expect(detail(page)).to_have_text("An election needs 2 of 3 nodes that reach each other. n1 and n3 are paused.")
     page.get_by_role("link", name="Leases").click()
     expect(page.get_by_text("may be out of date")).to_be_visible()
 
 
-def test_a_full_disk_shows_its_alarm(page: Page, cluster: Cluster) -> None:
-    cluster.ask("inject", kind="full-disk", target="all")
+def test_a_full_disk_shows_its_alarm(page: Page, watched: WatchedCluster) -> None:
+    watched.ask("inject", kind="full-disk", target="all")
 
     def write_until_alarm() -> bool:
         with contextlib.suppress(RaftkvError):
-            cluster.client.put("written", "", timeout=3)
-        return bool(cluster.client.maintenance.alarms())
+            watched.client.put("written", "", timeout=3)
+        return bool(watched.client.maintenance.alarms())
 
     until(write_until_alarm)
     expect(page.get_by_role("alert")).to_contain_text(re.compile(r"Alarm NOSPACE on n\d.*refuses writes.*alarm disarm"))
@@ -254,17 +282,18 @@ def test_a_full_disk_shows_its_alarm(page: Page, cluster: Cluster) -> None:
     alarms = page.locator("dt:text-is('Alarms') + dd")
     expect(alarms.filter(has_text="NOSPACE").first).to_be_visible()
     expect(page.locator("dt:text-is('Problems') + dd").first).to_contain_text(CONDITIONS["disk_full"].summary)
-    cluster.heal()
+    watched.heal()
     expect(alarms).to_have_text(["none"] * 3)
 
 
-def test_idle_time_is_no_outage_and_the_whole_story_fits_the_screen(page: Page, cluster: Cluster) -> None:
-    cluster.client.put("written", "before")
-    _, term = true_leader(page, cluster)
+def test_idle_time_is_no_outage_and_the_whole_story_fits_the_screen(page: Page, watched: WatchedCluster) -> None:
+    """The first write comes 0.3 s after the election. The page must not report that pause as time without a write."""
+    watched.client.put("written", "before")
+    _, term = true_leader(page, watched)
     click(page, "Kill the leader")
-    story = cluster.story_after(term)
+    story = watched.story_after(term)
     until(lambda: time.time() > story["began"] + story["elected"] / 1000 + 0.3)  # the idle time
-    cluster.client.put("written", "after")
+    watched.client.put("written", "after")
     summary = card(page, "Last failover")
     expect(summary).to_contain_text("has a majority")
     # A story ends two seconds after the election, so on a busy machine it may not include the write.
@@ -280,23 +309,28 @@ def test_idle_time_is_no_outage_and_the_whole_story_fits_the_screen(page: Page, 
     assert page.evaluate("scrollY") == 0
 
 
-def test_charts_and_logs_show_what_was_written(page: Page, cluster: Cluster) -> None:
+def test_charts_and_logs_show_what_was_written(page: Page, watched: WatchedCluster) -> None:
+    """25 writes appear once in the history, whose points begin with a second and its writes, and in the chart."""
     began = int(time.time()) + 1
-    until(lambda: cluster.frame()["history"][-1][0] >= began)  # earlier writes are in earlier points
+    # Earlier writes are in earlier points.
+    until(lambda: watched.frame()["history"][-1][0] >= began)
     for _ in range(25):
-        cluster.client.put("written", "")
+        watched.client.put("written", "")
 
     def busy_points() -> list[list[float]]:
-        points = [point for point in cluster.frame()["history"] if point[0] > began and point[1]]
+        points = [point for point in watched.frame()["history"] if point[0] > began and point[1]]
         return points if sum(point[1] for point in points) >= 25 else []
 
     points = until(busy_points)
     assert sum(point[1] for point in points) < 50
     second, rate = points[0][:2]
-    plot, clock = card(page, "Throughput").locator(".u-over"), f"{datetime.fromtimestamp(second).astimezone():%X}"
+    plot = card(page, "Throughput").locator(".u-over")
+    clock = f"{datetime.fromtimestamp(second).astimezone():%X}"
 
     def hover() -> bool:
-        end, box = cluster.frame()["history"][-1][0] + 1, plot.bounding_box()
+        """Point at that second in the chart of the last 60 s. Return whether the chart shows its time and rate."""
+        end = watched.frame()["history"][-1][0] + 1
+        box = plot.bounding_box()
         assert box
         plot.hover(position={"x": box["width"] * (1 - (end - second - 0.5) / 60), "y": 20})
         text = card(page, "Throughput").locator(".readings").inner_text()
@@ -304,11 +338,13 @@ def test_charts_and_logs_show_what_was_written(page: Page, cluster: Cluster) -> 
 
     until(hover)
     indexes = card(page, "Logs").get_by_role("row", name="n1").locator(".committed .index")
-    until(lambda: "".join(indexes.all_inner_texts()).endswith(str(cluster.ask("status")[0]["commit"])[-3:]))
+    until(lambda: "".join(indexes.all_inner_texts()).endswith(str(watched.ask("status")[0]["commit"])[-3:]))
 
 
-def test_recipes_have_their_true_holders(page: Page, cluster: Cluster) -> None:
-    client, loop_thread = cluster.client.async_client, cluster.client.loop_thread
+def test_recipes_have_their_true_holders(page: Page, watched: WatchedCluster) -> None:
+    """The page's holders of each recipe are exactly the tasks that are really `inside`, before and after some leave."""
+    client = watched.client.async_client
+    loop_thread = watched.client.loop_thread
     tasks: dict[str, asyncio.Task[None]] = {}
     inside: set[str] = set()
 
@@ -329,12 +365,14 @@ def test_recipes_have_their_true_holders(page: Page, cluster: Cluster) -> None:
         await asyncio.wait([tasks[name] for name in names])
 
     def check(title: str, summary: str, *holders: str) -> None:
+        """Wait until the recipe's card has this summary and these holders, and only they have really acquired it."""
         expect(card(page, title).locator("header")).to_contain_text(summary)
         expect(card(page, title).locator(".holder strong")).to_have_text(list(holders))
         names = set(card(page, title).locator("strong").all_inner_texts())
         until(lambda: inside & names == set(holders), f"the holders of {title}")
 
-    pool, catalogue = recipes.Semaphore(client, "r/pool", 3, ttl=60), recipes.ReadWriteLock(client, "r/rw", ttl=60)
+    pool = recipes.Semaphore(client, "r/pool", 3, ttl=60)
+    catalogue = recipes.ReadWriteLock(client, "r/rw", ttl=60)
     bulkhead = recipes.Bulkhead(client, "r/db", 5, service="shop", share=1, ttl=60)
     locks = {
         **{name: pool.permit(owner=name) for name in ("s1", "s2", "s3", "s4")},
@@ -351,6 +389,7 @@ def test_recipes_have_their_true_holders(page: Page, cluster: Cluster) -> None:
         check("r/pool", "semaphore with 3 permits · 3 holding · 1 waiting", "s1", "s2", "s3")
         check("r/rw", "2 holding · 2 waiting", "r1", "r2")
         check("r/db: shop", "1 within the share · 1 waiting", "b1")
+        # As in etcd, the lock r/a waits for the lock r/a/b, whose key lies under its prefix.
         check("r/a", "0 holding · 1 waiting")
         check("r/round", "0 inside · 1 waiting")
         loop_thread.run(leave("s2", "r1", "r2", "inner"))
@@ -369,9 +408,9 @@ def test_recipes_have_their_true_holders(page: Page, cluster: Cluster) -> None:
         loop_thread.run(leave(*tasks))
 
 
-def test_a_holder_is_named_by_host_and_pid_and_its_lease_can_be_revoked(page: Page, cluster: Cluster) -> None:
-    lock = cluster.client.lock("deploy", ttl=60).acquire()
-    lease = cluster.client.grant_lease(600).id
+def test_a_holder_is_named_by_host_and_pid_and_its_lease_can_be_revoked(page: Page, watched: WatchedCluster) -> None:
+    lock = watched.client.lock("deploy", ttl=60).acquire()
+    lease = watched.client.grant_lease(600).id
     page.get_by_role("link", name="Locks").click()
     expect(card(page, "deploy").locator(".holder")).to_contain_text(f"{socket.gethostname()}:{os.getpid()}")
     for answer in ("Cancel", "Revoke the lease"):
@@ -387,7 +426,7 @@ def test_a_holder_is_named_by_host_and_pid_and_its_lease_can_be_revoked(page: Pa
     page.get_by_role("link", name="Leases").click()
     click(page, f"Revoke lease {lease:x}")
     click(page, "Revoke the lease")
-    until(lambda: lease not in cluster.client.leases())
+    until(lambda: lease not in watched.client.leases())
 
 
 def test_a_member_shows_its_version_size_memory_and_certificates(page: Page) -> None:
@@ -408,4 +447,5 @@ def test_a_member_shows_its_version_size_memory_and_certificates(page: Page) -> 
                 client.grant_lease(600)
             page.get_by_role("link", name="Leases").click()
             expect(card(page, "Leases")).to_contain_text("1 lease")
-            expect(page.get_by_role("button", name="Revoke")).to_have_count(0)  # it is not this user's cluster
+            # The dashboard does not know the cluster as its local one, so it may not write.
+            expect(page.get_by_role("button", name="Revoke")).to_have_count(0)

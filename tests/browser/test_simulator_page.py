@@ -1,4 +1,8 @@
-"""The page of `raftkv sim`."""
+"""The page of `raftkv sim`, which replays simulated runs. No real node runs.
+
+`page` is a tab of a real Chromium, and `expect` waits up to a minute for its condition. Each step of a run is a button
+that jumps to its moment.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def test_figure_8_forwards_and_backwards(page: Page, url: str) -> None:
+    """The lesson replays figure 8 of the Raft paper. n2's entry of term 2 is overwritten at (d), and back at (c)."""
     page.goto(url)
     log_of_n2 = page.get_by_role("row", name="n2").locator(".entry .term")
     click(page, "10×")  # noqa: RUF001 - the page's own sign
@@ -32,6 +37,7 @@ def test_figure_8_forwards_and_backwards(page: Page, url: str) -> None:
 
 
 def test_a_fault_by_hand_changes_the_future_and_can_be_undone(page: Page, url: str) -> None:
+    """The run has one election. Killing the leader at a later moment adds a second one, until the kill is undone."""
     page.goto(url)
     page.get_by_role("link", name="Free play").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Free play")
@@ -47,6 +53,7 @@ def test_a_fault_by_hand_changes_the_future_and_can_be_undone(page: Page, url: s
 
 
 def test_paxos_under_a_fault_by_hand(page: Page, url: str) -> None:
+    """Without a fault, p1's value tea is chosen. With p1 cut off from the start, p2's value coffee is chosen."""
     page.goto(url)
     page.get_by_role("link", name="Paxos", exact=True).click()
     expect(page.get_by_role("button", name="p2 learns that tea is chosen")).to_be_attached()

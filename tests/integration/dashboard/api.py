@@ -1,4 +1,4 @@
-"""A client of the dashboard's API."""
+"""A client of the dashboard's HTTP API. It sends real requests, with the token from the page's address."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ class Api:
         return self.call("POST", path, **fields)
 
     def pages(self, **fields: Any) -> list[dict[str, Any]]:
+        """Return all pages of a folder or of a search."""
         pages = [self.get("folder", **fields)]
         while pages[-1]["next"]:
             pages.append(self.get("folder", start=pages[-1]["next"], **fields))
@@ -45,6 +46,7 @@ class Api:
 
 @contextlib.contextmanager
 def request(url: str, path: str, body: object = None, **headers: str) -> Iterator[http.client.HTTPResponse]:
+    """Yield the response to a GET, or to a POST if there is a body. A view responds with an endless stream of JSON."""
     page = urlsplit(url)
     headers.setdefault("authorization", page.fragment.replace("token=", "Bearer "))
     with contextlib.closing(http.client.HTTPConnection(page.netloc, timeout=60)) as connection:
@@ -53,11 +55,13 @@ def request(url: str, path: str, body: object = None, **headers: str) -> Iterato
 
 
 def answer(url: str, path: str, body: object = None, **headers: str) -> str:
+    """Return the status and the error text of a response, such as "400 action: is missing"."""
     with request(url, path, body, **headers) as response:
         return f"{response.status} {json.load(response).get('error', '')}"
 
 
 def read_until(stream: http.client.HTTPResponse, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    """Merge the stream's updates into one state until `condition` holds for it, and return it. Fail after 60 s."""
     state: dict[str, Any] = {}
     deadline = time.monotonic() + 60
     while not (state and condition(state)):
@@ -67,4 +71,5 @@ def read_until(stream: http.client.HTTPResponse, condition: Callable[[dict[str, 
 
 
 def is_whole(frame: dict[str, Any]) -> bool:
+    """Return whether the dashboard shows a leader, and all nodes as up."""
     return bool(frame["leader"]) and all(node["process"] == "up" for node in frame["nodes"])

@@ -1,4 +1,9 @@
-"""`raftkv dashboard` on real clusters, through the HTTP API that its page uses. tests/browser has the page itself."""
+"""`raftkv dashboard` on real clusters, through the HTTP API that its page uses. tests/browser has the page itself.
+
+`request` opens the stream of a view, and `read_until` returns the view's state once a condition holds, or fails after a
+minute. `is_whole` holds when there is a leader and all nodes are up. `answer` returns the HTTP status and the error
+text of a single request. A *story* is the dashboard's step-by-step account of an election.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +26,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    """With mutual TLS and users, and with one change of the leader behind it."""
+def three_tls_nodes() -> Iterator[LocalCluster]:
+    """Three real nodes with mutual TLS, whose leader has changed once. The user `guest` has no permissions."""
     with LocalCluster(3, tls=True) as made, Client(made.endpoints, tls=made.tls, timeout=60) as client:
         # After a kill, the winner needs the other survivor's vote. After a handover, the old leader's vote is enough,
         # and its record is lost in the restart.
@@ -37,18 +42,24 @@ def cluster() -> Iterator[LocalCluster]:
         yield made
 
 
-def dashboard(cluster: LocalCluster, *options: str) -> contextlib.AbstractContextManager[str]:
-    terminal = Terminal(cluster.directory / "none", **cluster.layout.client_environment())
+def dashboard(three_tls_nodes: LocalCluster, *options: str) -> contextlib.AbstractContextManager[str]:
+    """Run the dashboard for these nodes and yield its URL.
+
+    It gets only their endpoints, and so cannot inject faults.
+    """
+    terminal = Terminal(three_tls_nodes.directory / "none", **three_tls_nodes.layout.client_environment())
     return serving(terminal, "dashboard", "--no-open", *options)
 
 
 @pytest.fixture(scope="module")
-def url(cluster: LocalCluster) -> Iterator[str]:
-    with dashboard(cluster, "--user", "root:secret") as address:
+def url(three_tls_nodes: LocalCluster) -> Iterator[str]:
+    """The URL of a dashboard that is logged in as root."""
+    with dashboard(three_tls_nodes, "--user", "root:secret") as address:
         yield address
 
 
 def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
+    """The nodes remember the election, so a dashboard that starts later still tells its steps in a possible order."""
     with request(url, "cluster") as stream:
         frame = read_until(stream, lambda frame: is_whole(frame) and frame["stories"] and frame["messages"]["counts"])
     story = frame["stories"][0]
@@ -59,6 +70,7 @@ def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
     votes, majority, _ = campaign.partition(f"{winner} has a majority")
     assert majority, texts
     assert f" votes for {winner}" in campaign, texts
+    # No node may follow the winner before it has a majority.
     assert f" follows {winner}" not in votes, texts
     assert time.time() - 600 < frame["leader"]["since"] < time.time()
 
@@ -74,8 +86,12 @@ def test_refusals_say_why(url: str) -> None:
     assert answer(url, "stories/999").startswith("404")
 
 
-def test_a_flood_of_changes_is_sampled_and_the_list_ends_up_right(url: str, cluster: LocalCluster) -> None:
-    with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client, request(url, "keys?prefix=k") as stream:
+def test_a_flood_of_changes_is_sampled_and_the_list_ends_up_right(url: str, three_tls_nodes: LocalCluster) -> None:
+    """120 changes at once are too many to list, so the view says that it shows a sample. Its keys are still exact."""
+    with (
+        Client(three_tls_nodes.endpoints, tls=three_tls_nodes.tls, timeout=60) as client,
+        request(url, "keys?prefix=k") as stream,
+    ):
         read_until(stream, lambda listing: listing["count"] == 0)
         client.txn().then(*(Put(f"k{number:03}", "v") for number in range(120))).commit()
         assert read_until(stream, lambda listing: listing["count"] == 120)["sampled"]
@@ -84,12 +100,14 @@ def test_a_flood_of_changes_is_sampled_and_the_list_ends_up_right(url: str, clus
     assert [row["key"] for row in listing["keys"]] == [f"k{number}" for number in range(110, 120)]
 
 
-def test_a_user_sees_no_more_than_its_roles_allow(cluster: LocalCluster) -> None:
-    with dashboard(cluster, "--user", "guest:secret") as url:
+def test_a_user_sees_no_more_than_its_roles_allow(three_tls_nodes: LocalCluster) -> None:
+    """The views of keys, leases and locks show a guest only the readable keys, until its role is revoked."""
+    with dashboard(three_tls_nodes, "--user", "guest:secret") as url:
         with request(url, "cluster") as stream:
+            # A guest may see the nodes' status, but not their request rates.
             assert not read_until(stream, is_whole)["measured"]
         assert "permission denied" in answer(url, "keys")
-        with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as root, root.lease(60) as lease:
+        with Client(three_tls_nodes.endpoints, tls=three_tls_nodes.tls, timeout=60) as root, root.lease(60) as lease:
             for name in ("open/door", "secret/door"):
                 root.put(f"{name}/{lease.id:x}", "owner", lease=lease.id)
             root.auth.grant_permission("guest", "read", "open/", prefix=True)
@@ -104,27 +122,33 @@ def test_a_user_sees_no_more_than_its_roles_allow(cluster: LocalCluster) -> None
                 read_until(locks, lambda page: not page["locks"])
 
 
-def test_a_renewal_shows_after_the_leader_is_killed(url: str, cluster: LocalCluster) -> None:
+def test_a_renewal_shows_after_the_leader_is_killed(url: str, three_tls_nodes: LocalCluster) -> None:
+    """The client keeps renewing a lease of 9 s.
+
+    After a failover, the expiry that the view shows still moves forward.
+    """
     with (
-        Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client,
+        Client(three_tls_nodes.endpoints, tls=three_tls_nodes.tls, timeout=60) as client,
         client.lease(9) as lease,
         request(url, "leases") as stream,
     ):
 
         def row(page: dict[str, Any]) -> dict[str, Any]:
-            """Empty while the page comes from a follower that has not applied the grant yet."""
+            """Return the lease's row, which is empty while the page comes from a follower that lacks the grant."""
             return next((each for each in page["leases"] if each["id"] == f"{lease.id:x}"), {})
 
         read_until(stream, row)
-        (killed_name,) = cluster.kill("leader")
+        (killed_name,) = three_tls_nodes.kill("leader")
+        # A page that shows this key was read after the kill.
         client.put("after", "", lease=lease.id)
         old_page = read_until(stream, lambda page: row(page).get("keys") and row(page)["ends"])
-        cluster.restart(killed_name)
+        three_tls_nodes.restart(killed_name)
         read_until(stream, lambda page: (row(page).get("ends") or 0) > row(old_page)["ends"] + 1)
 
 
 @pytest.mark.system
 def test_etcd_is_shown_by_its_status() -> None:
+    """etcd cannot stream raftkv's reports, so the dashboard polls it. Its role, keys and locks are still shown."""
     with LocalCluster(1, command=ETCD_COMMAND) as etcd, dashboard(etcd) as url, request(url, "cluster") as stream:
         assert read_until(stream, is_whole)["nodes"][0]["role"] == "leader"
         with Client(etcd.endpoints, timeout=60) as client, client.lease(60) as lease:

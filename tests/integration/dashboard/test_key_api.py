@@ -1,4 +1,9 @@
-"""The key browser's API and its guards, on raftkv and on etcd. tests/browser/test_key_browser.py has the page."""
+"""The key browser's API and its guards, on raftkv and on etcd. tests/browser/test_key_browser.py has the page.
+
+`api.get` and `api.post` call a real dashboard, and return the JSON response with the HTTP status as "status".
+`api.pages` returns all pages of a folder or a search, of at most 50 rows each. A write names the revision at which the
+user saw the key (0 for a new key), and gets a "conflict" if the key has changed since. The tests share one node.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytes
 
 
 def entries(*pages: dict[str, Any]) -> list[tuple[bytes, bool]]:
+    """Return the key or prefix of each row of these pages, and whether it is a folder."""
     return [(bytes.fromhex(row["id"]), row.get("folder", False)) for page in pages for row in page["rows"]]
 
 
@@ -32,28 +38,30 @@ def put_all(client: Client, keys: list[bytes]) -> None:
 
 
 @pytest.fixture(scope="module", params=KINDS)
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def raftkv_or_etcd(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One real node with authentication. Besides root, there is a user `guest` who may read and write `guest/`."""
     with cluster_with_auth(request.param, tmp_path_factory.mktemp("keys"), 1) as made:
         add_user(made, "guest", "guest/")
         yield made
 
 
 @pytest.fixture(scope="module")
-def client(cluster: Cluster) -> Iterator[Client]:
-    with Client(cluster.endpoints, timeout=60, **ROOT) as made:
+def client(raftkv_or_etcd: Cluster) -> Iterator[Client]:
+    with Client(raftkv_or_etcd.endpoints, timeout=60, **ROOT) as made:
         yield made
 
 
 @contextlib.contextmanager
-def dashboard(cluster: Cluster, user: str, *options: str) -> Iterator[Api]:
-    terminal = Terminal(cluster.local.directory / "none", RAFTKV_ENDPOINTS=cluster.endpoints[0])
+def dashboard(raftkv_or_etcd: Cluster, user: str, *options: str) -> Iterator[Api]:
+    terminal = Terminal(raftkv_or_etcd.local.directory / "none", RAFTKV_ENDPOINTS=raftkv_or_etcd.endpoints[0])
     with serving(terminal, "dashboard", "--no-open", "--user", f"{user}:{PASSWORD}", *options) as url:
         yield Api(url)
 
 
 @pytest.fixture(scope="module")
-def api(cluster: Cluster) -> Iterator[Api]:
-    with dashboard(cluster, "root", "--allow-writes") as made:
+def api(raftkv_or_etcd: Cluster) -> Iterator[Api]:
+    """A dashboard that is logged in as root, and may write."""
+    with dashboard(raftkv_or_etcd, "root", "--allow-writes") as made:
         yield made
 
 
@@ -70,6 +78,7 @@ def writes(key: bytes, revision: int, lease: int) -> dict[str, dict[str, Any]]:
 
 @pytest.mark.parametrize("permits", ["9" * 30, "-1", "many"])
 def test_an_overwritten_setting_of_a_recipe_leaves_its_holders_unknown(api: Api, client: Client, permits: str) -> None:
+    """A semaphore has a contender, but a nonsensical number of permits. It is still listed, as of an unknown kind."""
     with client.lease(600) as lease:
         client.put("pool/.semaphore/permits", permits)
         client.put(f"pool/.semaphore/place/{lease.id:x}", "me", lease=lease.id)
@@ -80,6 +89,7 @@ def test_an_overwritten_setting_of_a_recipe_leaves_its_holders_unknown(api: Api,
 
 
 def test_jobs_with_overwritten_keys_are_listed_and_refusals_say_why(api: Api, client: Client) -> None:
+    """The job `odd` has an invalid record, a run with unprintable text, and no process that could run it."""
     client.put("odd/.schedule/record", "[]")
     run = f'{{"outcome": "missed", "fence": 1, "count": {10**30}, "error": "\\ud800\\u001b"}}'
     client.put("odd/.schedule/runs/000000000001", run)
@@ -96,15 +106,17 @@ def test_jobs_with_overwritten_keys_are_listed_and_refusals_say_why(api: Api, cl
 
 
 def test_every_write_needs_the_flag_the_token_the_origin_and_the_right(
-    cluster: Cluster, api: Api, client: Client
+    raftkv_or_etcd: Cluster, api: Api, client: Client
 ) -> None:
+    """Each writing route refuses a request that lacks any one of the four, and cannot be called with GET."""
     with (
         client.lease(600) as lease,
-        dashboard(cluster, "root") as read_only,
-        dashboard(cluster, "guest", "--allow-writes") as guest,
+        dashboard(raftkv_or_etcd, "root") as read_only,
+        dashboard(raftkv_or_etcd, "guest", "--allow-writes") as guest,
     ):
         revision = client.put("guarded", "kept", lease=lease.id).revision
-        assert (api.get("hello")["mayWrite"], read_only.get("hello")["mayWrite"]) == (True, False)
+        assert api.get("hello")["mayWrite"] is True
+        assert read_only.get("hello")["mayWrite"] is False
         for path, body in writes(b"guarded", revision, lease.id).items():
             for cause, refusal in {
                 "--allow-writes": read_only.post(path, **body),
@@ -117,21 +129,25 @@ def test_every_write_needs_the_flag_the_token_the_origin_and_the_right(
             assert api.get(path, **body)["status"] in (404, 405)
         assert client.get("guarded").mod_revision == revision
 
+        # A guest cannot read the key either. It is shown the prefix that it may use, and can write there.
         for path in ("value", "history", "count"):
             assert guest.get(path, key=b"guarded", prefix=b"guarded", revision=0)["status"] == 403
         for search in (b"", b"guard"):
             denied = guest.get("folder", search=search)
-            assert (denied["denied"], entries(denied)) == (True, [(b"guest/", True)])
+            assert denied["denied"] is True
+            assert entries(denied) == [(b"guest/", True)]
         assert guest.get("jobs")["readable"] == [b"guest/".hex()]
         assert guest.get("jobs", prefix=b"guest/")["readable"] is None
         assert guest.post("put", key=b"guest/own", value=b"", revision=0)["revision"]
         assert entries(guest.get("folder", prefix=b"guest/")) == [(b"guest/own", False)]
 
+        # With all four, a write succeeds.
         assert api.post("revoke", lease=f"{lease.id:x}")["status"] == 200
         assert client.get("guarded") is None
 
 
 def test_folders_equal_the_keys_grouped_at_slashes(api: Api, client: Client) -> None:
+    """For random keys with odd bytes, the pages of each prefix equal a plain grouping of all keys at the next slash."""
     rng = random.Random(1)
     parts = [b"/", b"/", b"0", b".", b"\0", b"\xff", *(b"%d" % number for number in range(40))]
     keys = {b"tree/" + b"".join(rng.choices(parts, k=rng.randint(0, 4))) for _ in range(400)}
@@ -154,26 +170,34 @@ def test_large_values_leave_no_gap_in_a_folder(api: Api, client: Client) -> None
 
 
 def test_a_search_says_how_far_it_has_looked(api: Api, client: Client) -> None:
+    """A search ignores case, and does not match in the prefix. Every second key of 130 matches."""
     keys = [f"find/{number:03}/{'Ärger' if number % 2 else 'joy'}".encode() for number in range(130)]
     put_all(client, keys)
     pages = api.pages(prefix=b"find/", search="äRG".encode())
     assert entries(*pages) == [(key, False) for key in keys[1::2]]
+    # The first page is full with 50 matches, and the search stops at the 51st, after 101 keys.
     assert [(page["searched"], page["left"]) for page in pages] == [(101, 29), (29, 0)]
     assert not entries(*api.pages(prefix=b"find/", search=b"find"))
 
 
-async def test_work_ends_at_its_limits(cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_work_ends_at_its_limits(
+    raftkv_or_etcd: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A search of 2,002 keys stops at its limit of 30 keys or, if its time is up, after one range of 10."""
     put_all(client, [b"limit/%d/%d" % (folder, number) for folder in range(2) for number in range(1001)])
     monkeypatch.setattr(key_folders, "KEYS_PER_RANGE", 10)
     monkeypatch.setattr(key_folders, "SEARCHED_KEYS_MAX", 30)
-    async with AsyncClient(cluster.endpoints, timeout=60, **ROOT) as reader:
+    async with AsyncClient(raftkv_or_etcd.endpoints, timeout=60, **ROOT) as reader:
         for work_s, searched in [(600, 30), (-1, 10)]:
             monkeypatch.setattr(key_folders, "WORK_S", work_s)
             page = await key_folders.search(reader, b"limit/", b"", b"absent", with_values=False)
-            assert (page["searched"], page["left"]) == (searched, 2002 - searched)
+            assert page["searched"] == searched
+            assert page["left"] == 2002 - searched
+        # The time is still up at once, so each page of the listing has only one of the two large folders.
         first = await key_folders.list_folder(reader, b"limit/", b"", with_values=False)
         second = await key_folders.list_folder(reader, b"limit/", bytes.fromhex(first["next"]), with_values=False)
-    assert (entries(first), entries(second)) == ([(b"limit/0/", True)], [(b"limit/1/", True)])
+    assert entries(first) == [(b"limit/0/", True)]
+    assert entries(second) == [(b"limit/1/", True)]
 
 
 def test_lists_have_values_only_on_request(api: Api, client: Client) -> None:
@@ -194,20 +218,26 @@ def test_an_edit_is_a_compare_and_swap_that_keeps_the_lease(api: Api, client: Cl
     with client.lease(600) as lease:
         seen = client.put(key, "first", lease=lease.id).revision
         latest = api.post("put", key=key, value=b"\0\xff", revision=seen)["revision"]
+        # A write with an outdated revision is refused, and the response has the current version.
         for path, revision in [("put", seen), ("put", 0), ("delete", seen)]:
             conflict = api.post(path, key=key, value=b"lost", revision=revision)["conflict"]
-            assert (conflict["revision"], base64.b64decode(conflict["value"])) == (latest, b"\0\xff")
-        assert (client.get(key).value, client.get(key).lease) == (b"\0\xff", lease.id)
+            assert conflict["revision"] == latest
+            assert base64.b64decode(conflict["value"]) == b"\0\xff"
+        assert client.get(key).value == b"\0\xff"
+        assert client.get(key).lease == lease.id
         assert api.post("delete", key=key, revision=latest)["deleted"] == 1
+        # For a deleted key, the conflict has the revision 0.
         assert api.post("put", key=key, value=b"lost", revision=latest)["conflict"]["revision"] == 0
 
 
 def test_a_prefix_is_deleted_only_as_it_was_counted(api: Api, client: Client) -> None:
+    """A key is added after the user has seen the count. The delete is refused with a new count, and then succeeds."""
     put_all(client, [b"old", b"old/a", b"old/b/c", b"old0"])
     counted = api.get("count", prefix=b"old/")
     client.put("old/new", "")
     recounted = api.post("delete-prefix", prefix=b"old/", revision=counted["revision"])["conflict"]
-    assert (counted["count"], recounted["count"]) == (2, 3)
+    assert counted["count"] == 2
+    assert recounted["count"] == 3
     assert api.post("delete-prefix", prefix=b"old/", revision=recounted["revision"])["deleted"] == 3
     assert [item.key for item in client.scan("old")] == [b"old", b"old0"]
 

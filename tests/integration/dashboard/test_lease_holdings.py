@@ -33,10 +33,15 @@ async def hold(context: Any) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path: Path) -> None:
+    """Each recipe takes a lease on a real node, and must then appear in the view with exactly the expected row.
+
+    A row is (kind, name, owner, holds). `holds` is True for a holder, False for a waiter, and None without a queue.
+    """
     shown: set[tuple[Any, ...]] = set()
     tasks: list[asyncio.Task[Any]] = []
 
     async def follow() -> None:
+        """Keep `shown` equal to the rows of the view's latest page."""
         request = sampled_lists.request_for(SampleRequest.LEASES, "", "")
         async with contextlib.aclosing(sampled_lists.follow_list(live, request)) as pages:
             async for page in pages:
@@ -45,6 +50,7 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
                 shown.update((each["kind"], each["name"], each["owner"], each["holds"]) for each in holdings)
 
     async def expect(work: Any, *row: Any) -> asyncio.Task[Any]:
+        """Start `work` in the background, and wait until the view shows `row`. Return the task."""
         tasks.append(asyncio.ensure_future(work))
         await eventually(lambda: row in shown, f"{row}")
         return tasks[-1]
@@ -63,11 +69,14 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
 
             job = recipes.ScheduledTask(client, "a/nightly", forever, every=86400, owner="j", ttl=TTL_S)
             relay = recipes.LeaderTask(client, "relay", forever, value="l", ttl=TTL_S)
-            pool, rw = recipes.Semaphore(client, "pool", 1, ttl=TTL_S), recipes.ReadWriteLock(client, "rw", ttl=TTL_S)
-            queue, leases = recipes.Queue(client, "mail"), [(await client.grant_lease(TTL_S)).id for _ in range(3)]
+            pool = recipes.Semaphore(client, "pool", 1, ttl=TTL_S)
+            rw = recipes.ReadWriteLock(client, "rw", ttl=TTL_S)
+            queue = recipes.Queue(client, "mail")
+            leases = [(await client.grant_lease(TTL_S)).id for _ in range(3)]
             await queue.put("item")
             registration = recipes.Registry(client).register("billing", "127.0.0.1:1", ttl=TTL_S)
             once = recipes.once(client, key=lambda id: id, name="pay")(forever)
+            # This key has the form of a registration, but an invalid value.
             broken = client.put("bad/.registry/a/b", "[]", lease=leases[2])
             await asyncio.gather(
                 expect(job.run(), "job", "a/nightly", "j", True),
@@ -83,6 +92,7 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
                 expect(broken, "registration", "bad: a", None, None),
             )
             await eventually(lambda: (*lock, "next", True) in shown, "the waiter to hold")
+            # The view has nothing but the eleven rows above and the lock's new holder.
             assert len(shown) == 12, shown
         finally:
             for task in tasks:

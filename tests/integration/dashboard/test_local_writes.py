@@ -1,4 +1,7 @@
-"""Without --allow-writes, the page writes to the local cluster, and to nothing else that answers at its addresses."""
+"""Without --allow-writes, the page writes to the local cluster, and to nothing else that answers at its addresses.
+
+The cluster and the dashboard are real processes. A plain listening socket stands for an SSH tunnel to another cluster.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytes
 
 @pytest.fixture
 def terminal(tmp_path: Path) -> Iterator[Terminal]:
+    """Runs commands with its own cluster directory, in which a local cluster of one node, n1, is running."""
     with Terminal(tmp_path / "cluster") as made:
         made.run("cluster", "up", "--detach", "--nodes", 1, "--base-port", 0)
         yield made
@@ -28,6 +32,7 @@ def port_of(terminal: Terminal) -> int:
 
 
 def put(api: Api, key: bytes) -> int:
+    """Create a key through the dashboard, and return the HTTP status. 403 means that the dashboard refuses to write."""
     return int(api.post("put", key=key, value=b"", revision=0)["status"])
 
 
@@ -47,7 +52,10 @@ def test_a_tunnel_that_takes_over_the_port_is_not_written_to(terminal: Terminal)
 
 
 def test_localhost_may_be_a_tunnel_on_ipv6(terminal: Terminal) -> None:
-    """If 127.0.0.1 has the port in use, `ssh -L` listens on ::1 alone."""
+    """Writes to `localhost` are refused once something else listens on the node's port at ::1.
+
+    `ssh -L` listens there alone if the port is in use at 127.0.0.1.
+    """
     port = port_of(terminal)
     with serving(terminal, "dashboard", "--no-open", "--endpoints", f"localhost:{port}") as url:
         api = Api(url)

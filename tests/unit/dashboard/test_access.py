@@ -1,4 +1,4 @@
-"""Which requests the dashboard serves."""
+"""Which requests the dashboard serves. The argument of `PageAccess` is the address on which it listens."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from raftkv.dashboard.access import PageAccess
 
 
 def refusal(access: PageAccess, request: str = "POST /api/faults", client: str = "127.0.0.1", **headers: str) -> str:
+    """Return why a request is refused, or "" if it is served. By default, it has the right host and token."""
     method, path = request.split()
     usual = {"host": "127.0.0.1:8000", "authorization": f"Bearer {access.token}"}
     return access.refusal(method, path, usual | headers, client)
@@ -41,6 +42,7 @@ def test_another_machine_may_look_but_change_nothing() -> None:
 
 
 def test_the_ticket_only_fetches_the_token_and_only_once() -> None:
+    """The URL that opens the browser has a ticket instead of the token, because other users can see a command line."""
     access = PageAccess("127.0.0.1")
     ticket = f"Bearer {access.ticket}"
     assert refusal(access, authorization=ticket)

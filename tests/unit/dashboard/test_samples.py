@@ -1,4 +1,12 @@
-"""The pages that the dashboard decodes from a node's samples equal the node's state."""
+"""The pages that the dashboard decodes from a node's samples equal the node's state.
+
+A node's *sampler* follows the applied writes, and sends one page of keys, locks or leases as a series of updates, the
+*samples*. `load_step` does a bounded part of its reading, and returns True when it is done. `sample` returns None if
+nothing has changed. A sampler reads about `READ_BYTES_MAX`, 2 MiB, at a time.
+
+`Driver` applies requests to a real state machine in memory, one log entry per call. A contender for a lock is a key
+`<lock name>/<lease ID in hex>` that is attached to that lease.
+"""
 
 import asyncio
 import gc
@@ -22,7 +30,7 @@ from tests.unit.state.driver import Driver
 
 
 class View:
-    """A sampler that is connected directly to a decoder."""
+    """A sampler that is connected directly to a decoder. `fields` select the page, and the default subject is KEYS."""
 
     def __init__(self, driver, **fields):
         request = SampleRequest(**fields)
@@ -36,6 +44,7 @@ class View:
         self._decoder = SampleDecoder(request)
 
     def page(self):
+        """Take one sample, and return the page that the browser would then have."""
         while not self.sampler.load_step():
             pass
         if (sample := self.sampler.sample()) is not None:
@@ -44,9 +53,11 @@ class View:
 
 
 def random_request(rng):
+    """Return a put, a delete, a grant or a revocation. Most puts make a contender, but some have the wrong lease."""
     lease = rng.randint(1, 8)
     name = rng.choice([b"a", b"b1", b"b2", b"b2/x", b"b3", b"b4", b"c"])
-    key, value = b"%s/%x" % (name, lease), b"%d" % rng.randrange(1000)
+    key = b"%s/%x" % (name, lease)
+    value = b"%d" % rng.randrange(1000)
     requests = [
         PutRequest(key=key, value=value, lease=rng.choice([lease, lease, 0, 1])),
         DeleteRangeRequest(key=key),
@@ -60,14 +71,17 @@ def random_request(rng):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_pages_equal_the_state_after_random_writes(seed, monkeypatch):
+    """After each batch, each page equals what a direct read of the state gives, with the page's offset and limit."""
     monkeypatch.setattr(locks, "ENTRIES_PER_STEP", 2)
-    rng, driver = random.Random(seed), Driver()
+    rng = random.Random(seed)
+    driver = Driver()
     driver.apply(*(random_request(rng) for _ in range(100)))
     key_view = View(driver, limit=2, prefix=b"b", start=b"b1/4")
     lock_view, lease_view = (View(driver, subject=subject, limit=3, offset=1) for subject in ("LOCKS", "LEASES"))
     for _ in range(150):
         driver.apply(*(random_request(rng) for _ in range(rng.choice([1, 3, 40]))))
-        lock_view.sampler.load_step()  # the next writes may arrive between two steps
+        # The next writes may arrive between two steps.
+        lock_view.sampler.load_step()
         if rng.random() < 0.3:
             continue
         items = driver.range(b"b1/4", b"c").kvs
@@ -78,6 +92,7 @@ def test_pages_equal_the_state_after_random_writes(seed, monkeypatch):
             if item.key.endswith(b"/%x" % item.lease):
                 queues.setdefault(item.key[:-2].decode(), []).append(contender_row(item))
         assert [(lock["name"], lock["queue"]) for lock in lock_view.page()["locks"]] == sorted(queues.items())[1:4]
+        # A row lists at most five keys of its lease.
         assert [(row["id"], row["ttl"], row["keys"]) for row in lease_view.page()["leases"]] == [
             (f"{lease:x}", record.ttl_ms / 1000, [key.decode() for key in driver.machine.lease_keys(lease)[:5]])
             for lease, record in driver.machine.leases.items()
@@ -85,6 +100,7 @@ def test_pages_equal_the_state_after_random_writes(seed, monkeypatch):
 
 
 def test_only_changes_of_the_page_are_sent():
+    """A write outside the page gives no sample. A renewal sends that lease again, but not its key."""
     driver = Driver()
     driver.apply(LeaseGrantRequest(ID=1, TTL=9), PutRequest(key=b"a/1", lease=1))
     views = [View(driver, subject=subject, limit=5, prefix=b"a") for subject in ("KEYS", "LOCKS", "LEASES")]
@@ -95,10 +111,15 @@ def test_only_changes_of_the_page_are_sent():
     for view in views[1:]:
         view.expiry_times[1] = 5.0
         sample = view.sampler.sample()
-        assert (len(sample.changed_leases), len(sample.new_versions)) == (1, 0)
+        assert len(sample.changed_leases) == 1
+        assert len(sample.new_versions) == 0
 
 
 def test_the_log_has_each_change_until_there_are_too_many():
+    """The list of recent changes is newest first, and leaves out other prefixes and the key of the test load.
+
+    In a flood, the first sample lists `CHANGES_MAX` changes, and later ones only `CHANGES_PER_SAMPLE`.
+    """
     driver = Driver()
     view = View(driver, limit=5, prefix=b"ab", unlogged_key=b"ab-load")
     driver.apply(
@@ -109,10 +130,12 @@ def test_the_log_has_each_change_until_there_are_too_many():
     for expected_count in (keys.CHANGES_MAX, keys.CHANGES_PER_SAMPLE):
         driver.apply(*[PutRequest(key=b"abc")] * 200)
         sample = view.sampler.sample()
-        assert (len(sample.changes), sample.has_skipped_changes) == (expected_count, True)
+        assert len(sample.changes) == expected_count
+        assert sample.has_skipped_changes is True
 
 
 def test_large_values_are_spread_over_several_samples():
+    """Each sample reads two values of 1 MiB."""
     driver = Driver()
     driver.apply(*(PutRequest(key=b"%d" % number, value=bytes(1 << 20)) for number in range(5)))
     view = View(driver, limit=5)
@@ -120,6 +143,7 @@ def test_large_values_are_spread_over_several_samples():
 
 
 def test_busy_large_values_do_not_starve_later_rows():
+    """a and b use up a sample's reading, and change before every sample. c must still appear by the second one."""
     driver = Driver()
     driver.put(b"c", b"small")
     view = View(driver, limit=5)
@@ -130,6 +154,10 @@ def test_busy_large_values_do_not_starve_later_rows():
 
 
 def test_large_keys_of_a_busy_lease_are_counted_over_several_samples():
+    """Lease 1 has five keys of 1 MiB, and a sample reads two of them. Two small keys are added during the count.
+
+    The first count must still finish, with 5, in the third sample. A second count takes three more, and finds all 7.
+    """
     driver = Driver()
     driver.apply(LeaseGrantRequest(ID=1, TTL=9), LeaseGrantRequest(ID=2, TTL=9))
     driver.apply(*(PutRequest(key=b"%d" % number * (1 << 20), lease=1) for number in range(1, 6)))
@@ -142,41 +170,56 @@ def test_large_keys_of_a_busy_lease_are_counted_over_several_samples():
 
 
 def test_unsampled_contenders_do_not_accumulate_and_the_oldest_are_listed(monkeypatch):
+    """30 contenders join between two samples. The backlog stays bounded, and the page lists the 20 oldest in order."""
     monkeypatch.setattr(locks, "NEW_ATTACHMENTS_MAX", 3)
-    driver, lease_ids = Driver(), range(30, 0, -1)
+    driver = Driver()
+    lease_ids = range(30, 0, -1)
     view = View(driver, subject="LOCKS", limit=5)
     view.page()
     for lease in lease_ids:
         driver.apply(LeaseGrantRequest(ID=lease, TTL=9), PutRequest(key=b"a/%x" % lease, lease=lease))
         assert len(view.sampler._new_attachments) <= 3
     [lock] = view.page()["locks"]
-    assert ([int(row["lease"], 16) for row in lock["queue"]], lock["more"]) == (list(lease_ids[:20]), 10)
+    assert [int(row["lease"], 16) for row in lock["queue"]] == list(lease_ids[:20])
+    assert lock["more"] == 10
 
 
 async def test_a_stalled_stream_releases_its_slot_and_state_machine(monkeypatch):
+    """A stream whose reader stops is dropped after `STALL_TIMEOUT_S`, and starts anew when the reader returns.
+
+    The service admits only one stream. The node and its access control are mocks.
+    """
     monkeypatch.setattr(service, "STREAMS_MAX", 1)
     monkeypatch.setattr(service, "STALL_TIMEOUT_S", 0)
     monkeypatch.setattr(service, "encode_response", lambda _, sample: sample)
-    node, access = Mock(machine=Driver().machine), Mock()
+    node = Mock(machine=Driver().machine)
+    access = Mock()
     samples = service.SampleService(node, access, lambda _: {})
     stalled, rejected, admitted = (samples.follow(SampleRequest(limit=1).SerializeToString(), None) for _ in range(3))
 
     async def wait_for_release(observers):
+        """Wait until no sampler observes the state machine's writes."""
         async with asyncio.timeout(10):
             while observers:  # noqa: ASYNC110 (a list has no event to wait for)
                 await asyncio.sleep(0)
 
+    # The first stream takes the only slot, and is then not read.
     await anext(stalled)
-    old_machine, old_observers = weakref.ref(node.machine), node.machine.write_observers
-    node.machine = Driver().machine  # as when a snapshot is installed
+    old_machine = weakref.ref(node.machine)
+    old_observers = node.machine.write_observers
+    # The node gets a new state machine, as when a snapshot is installed.
+    node.machine = Driver().machine
     with pytest.raises(TooManyRequests):
         await anext(rejected)
+    # Once the stream is dropped, nothing keeps the old state machine alive, and another stream gets the slot.
     await wait_for_release(old_observers)
     gc.collect()
     assert old_machine() is None
     assert not (await anext(admitted)).has_skipped_changes
     await admitted.aclose()
+    # The stalled stream resumes, and says that it has missed changes.
     assert (await anext(stalled)).has_skipped_changes
+    # After another stall, it resumes only if its user may still read.
     await wait_for_release(node.machine.write_observers)
     access.caller().check_read.side_effect = PermissionError
     with pytest.raises(PermissionError):
@@ -184,22 +227,30 @@ async def test_a_stalled_stream_releases_its_slot_and_state_machine(monkeypatch)
 
 
 def test_a_character_at_the_end_of_a_preview_does_not_look_corrupt():
+    """A character that the limit of 4 bytes cuts in two is left out. Bytes that are really invalid are escaped."""
     assert as_text("aéé".encode(), 4) == "aé…"
     assert as_text(b"a\xc3", 4) == r"a\xc3"
 
 
 @pytest.mark.parametrize(("subject", "is_written_first"), [("KEYS", True), ("LOCKS", True), ("LOCKS", False)])
 def test_large_keys_are_loaded_in_steps_of_limited_size(subject, is_written_first, monkeypatch):
-    driver, read_sizes = Driver(), []
+    """Twelve keys take six times `READ_BYTES_MAX`, and no step may read half of that.
+
+    With `is_written_first`, a new sampler finds the keys in the store. Otherwise a running sampler sees their writes.
+    """
+    driver = Driver()
+    read_sizes = []
     driver.apply(LeaseGrantRequest(ID=1, TTL=9))
     view = View(driver, subject=subject, limit=20)
     view.page()
-    for number in range(12):  # after one batch of this size, the service would start a new sampler
+    # Each key gets its own entry. After one batch of this size, the service would start a new sampler.
+    for number in range(12):
         driver.apply(PutRequest(key=bytes([number]) * (READ_BYTES_MAX // 2) + b"/1", lease=1))
     if is_written_first:
         view = View(driver, subject=subject, limit=20)
     store_type = type(driver.machine.store)
-    iterate, get = store_type.iterate, store_type.get
+    iterate = store_type.iterate
+    get = store_type.get
 
     def counting_iterate(*args):
         for entry in iterate(*args):

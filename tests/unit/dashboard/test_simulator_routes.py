@@ -8,6 +8,7 @@ from raftkv.dashboard.routes import simulator_routes
 
 
 def run(actions):
+    """Request a run with these actions. The simulator is a fake that returns its arguments."""
     with TestClient(Starlette(routes=simulator_routes(lambda *arguments: arguments))) as client:
         return client.get("/api/run", params={"lesson": "raft", "seed": "7", "length": "2", "actions": actions})
 
@@ -26,4 +27,5 @@ def test_actions_reach_the_simulator():
 )
 def test_malformed_actions_are_refused(actions):
     answer = run(actions)
-    assert (answer.status_code, answer.text[:9]) == (400, "actions: ")
+    assert answer.status_code == 400
+    assert answer.text[:9] == "actions: "

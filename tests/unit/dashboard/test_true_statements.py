@@ -1,4 +1,10 @@
-"""Orders of events that a real cluster produces only by chance, and what the dashboard may say about them."""
+"""Orders of events that a real cluster produces only by chance, and what the dashboard may say about them.
+
+A `NodeEvent` is (time in seconds, node, kind, term). The leader a is killed at 10 s, and b leads term 2 from 10.015 s.
+A *story* is the dashboard's account of that election. Its "gap" is the time in milliseconds for which writes were
+certainly interrupted. More than 0.1 s without a write under a working leader may be idle time, and does not count. An
+*inherited* write is one that the old leader has appended and the new leader commits.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +34,10 @@ KILL = NodeEvent(10, "a", "fault", detail="a is killed")
 
 
 def story_with(*more: NodeEvent, has_load: bool = False) -> Story:
+    """Return the story of `ELECTION` and `more`.
+
+    `has_load` says that the dashboard's own load was writing throughout.
+    """
     story = build_story(2, sorted([*ELECTION, *more], key=lambda each: each.at), {}, [], lambda *_: has_load)
     assert story is not None
     return story
@@ -38,6 +48,7 @@ def texts(story: Story) -> list[str]:
 
 
 def writes(last_at: float, first_at: float, first_revision: int = 8) -> list[NodeEvent]:
+    """Return the last write under the old leader, at revision 7, and the first write under the new one."""
     return [
         NodeEvent(last_at, "b", "last_write", 1, revision=7),
         NodeEvent(first_at, "b", "first_write", 2, revision=first_revision),
@@ -45,20 +56,24 @@ def writes(last_at: float, first_at: float, first_revision: int = 8) -> list[Nod
 
 
 def test_idle_time_on_either_side_is_no_outage() -> None:
+    # The last write was half a second before the kill, so the gap counts only from the kill.
     assert story_with(KILL, *writes(9.5, 10.02))["gap"] == 20
+    # The first write comes a second after the election, which is an outage only if a load was certainly writing.
     assert story_with(KILL, *writes(9.99, 11))["gap"] is None
     assert story_with(KILL, *writes(9.99, 11), has_load=True)["gap"] == 1010
 
 
 def test_one_revision_is_not_both_the_last_and_the_first_write() -> None:
-    story = story_with(KILL, *writes(9.99, 10.02, first_revision=7))  # as an older node reports it
+    # An older node reports an inherited write as its first one.
+    story = story_with(KILL, *writes(9.99, 10.02, first_revision=7))
     assert not [text for text in texts(story) if text.startswith("First write")]
 
 
 def test_the_old_leader_may_have_written_more_than_was_reported() -> None:
     story = story_with(KILL, *writes(9.99, 10.05, first_revision=9), NodeEvent(10.02, "b", "inherited_write", 2))
     assert texts(story)[0].endswith("at least revision 7")
-    assert story["gap"] == 20  # revision 8 completed before the kill, or when the new leader committed it
+    # Revision 8 completed before the kill, or when the new leader committed it 20 ms after the kill.
+    assert story["gap"] == 20
 
 
 def test_a_gap_that_is_shorter_than_the_steps_says_why() -> None:
@@ -82,11 +97,13 @@ def test_a_gap_from_one_write_to_the_next_needs_no_reason() -> None:
 
 
 def test_a_silence_begins_with_the_last_message_and_not_with_an_unrelated_fault() -> None:
+    """Cutting off the follower d did not cause the election. The story begins at 9.6 s, 415 ms before b leads."""
     fault = RecordedFault(id=1, kind="partition", text="d is cut off", nodes=["d"], links=[("a", "d"), ("d", "a")])
     story = story_with(
         NodeEvent(9, "", "fault", detail=fault["text"], fault=fault), NodeEvent(9.6, "b", "last_heard", 1, peer="a")
     )
-    assert (texts(story)[0], story["elected"]) == ("b hears from a for the last time", 415)
+    assert texts(story)[0] == "b hears from a for the last time"
+    assert story["elected"] == 415
 
 
 def test_the_votes_of_a_large_cluster_are_one_step() -> None:
@@ -98,8 +115,10 @@ def test_the_votes_of_a_large_cluster_are_one_step() -> None:
     ("batches", "expected"),
     [
         ([(2, 7), (3, 7), (4, 8)], [(8, "")]),
-        ([(3, 7), (5, 9)], [(8, "")]),  # the inherited write together with the empty entry
+        # The first batch has the inherited write together with the empty entry.
+        ([(3, 7), (5, 9)], [(8, "")]),
         ([(2, 7), (5, 9)], [(8, "")]),
+        # One batch has the inherited write and a new one, and the node cannot tell which revision belongs to which.
         ([(4, 8), (5, 9)], [(8, "at most")]),
         ([(3, 7)], []),
     ],
@@ -107,7 +126,11 @@ def test_the_votes_of_a_large_cluster_are_one_step() -> None:
 def test_a_node_does_not_call_an_inherited_write_the_first(
     batches: list[tuple[int, int]], expected: list[tuple[int, str]]
 ) -> None:
-    """Entry 2 is the old leader's write of revision 7, and entry 3 begins term 2. A batch is (index, revision)."""
+    """Entry 2 is the old leader's write of revision 7, and the empty entry 3 begins term 2. Entries 4 and 5 write.
+
+    `batches` has the index and the revision after each applied batch. `expected` has the revision and the qualifier of
+    each "first_write" event that the node reports.
+    """
     terms = {1: 1, 2: 1, 3: 2, 4: 2, 5: 2}
     raft: Any = SimpleNamespace(log=SimpleNamespace(term=terms.get), node_id=1)
     activity = Activity(raft, incarnation=1, revision=6, applied_index=1, clock=time.perf_counter)
@@ -119,24 +142,31 @@ def test_a_node_does_not_call_an_inherited_write_the_first(
 
 
 def test_lag_counts_the_missing_entries_even_if_none_is_committed() -> None:
+    """The lesson has the logs of figure 7 of the Raft paper, with n1 as the leader. No log is repaired yet."""
     run = play("log-repair", 1)
     (at,) = [step["at"] for step in run["steps"] if step["text"].startswith("n4 and n5 refuse")]
     nodes = {state["name"]: state for when, state in run["states"] if when <= at}
-    shared = [nodes["n1"]["last"], 9, 4, 10, 10, 5, 3]  # as in the paper's figure
+    # These are the lengths of the prefixes that the logs share with the leader's log in that figure.
+    shared = [nodes["n1"]["last"], 9, 4, 10, 10, 5, 3]
     assert [nodes["n1"]["last"] - node["lag"] for node in nodes.values()] == shared
 
 
 def test_lag_of_logs_that_end_far_apart() -> None:
+    """`log` has the terms of only the last two entries, so the reported parts of the logs do not overlap."""
+
     def node(role: str, last: int, commit: int, log: list[int]) -> NodeState:
         return NodeState(process="up", role=role, term=log[-1], last=last, commit=commit, log=log)
 
     nodes = [node("leader", 100, 90, [3, 3]), node("follower", 60, 50, [3, 3]), node("leader", 120, 40, [2, 2])]
     set_lags(nodes)
+    # The follower ends in the leader's term, and so shares all its 60 entries. Of the deposed leader's entries, only
+    # the 40 committed ones are known to be shared.
     assert [each["lag"] for each in nodes] == [0, 40, 60]
 
 
 @pytest.mark.parametrize("figure", ["figure-7", "figure-8", "figure-8e"])
 def test_lessons_keep_their_released_names(figure: str) -> None:
+    """A lesson's earlier name gives the same run as its current name, under its current title."""
     run = play(figure, 1)
     assert run == play(LESSON_ALIASES[figure], 1)
     assert "Figure" not in run["title"]
