@@ -1,4 +1,8 @@
-"""What a person at a terminal sees and types: tables, the page of a running cluster, and the demo's commands."""
+"""What a person at a terminal sees and types: tables, the page of a running cluster, and the demo's commands.
+
+`run_on_terminal` runs a command on a pseudo-terminal, and `ask_raftkv` with pipes. The fixture `terminal` runs real
+commands with a cluster directory of its own. Exit code 130 is that of Ctrl-C.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system, pyt
 
 
 def rows(shown: str) -> dict[str, dict[str, str]]:
+    """Parse a table into its rows by their first cell, each with its cells by their column's title."""
     titles, *cells = (re.split(r"  +", line) for line in shown.splitlines() if not line.startswith("Error"))
     return {row[0]: dict(zip(titles, row, strict=False)) for row in cells}
 
@@ -39,6 +44,7 @@ def test_status_and_members_are_tables_only_on_a_terminal(kind: str, version: st
             assert table["n1"]["VERSION"].startswith(version)
             assert table["n1"]["ROLE"] in ("leader", "follower", "no leader")
             assert table["n3"]["ROLE"] == "no answer"
+        # Through a pipe, or with `-o simple`, the output has etcdctl's format.
         piped = ask_raftkv(endpoints, "member", "list")[1]
         assert re.fullmatch(r"([0-9a-f]+, started, n\d, \S+, \S+, false\n){3}", piped)
         assert run_on_terminal("-o", "simple", "member", "list", RAFTKV_ENDPOINTS=endpoints) == piped
@@ -46,12 +52,15 @@ def test_status_and_members_are_tables_only_on_a_terminal(kind: str, version: st
 
 
 def is_served(page_line: str) -> bool:
+    """Return whether something listens at the address that ends this line of output."""
     with socket.socket() as connection:
         return connection.connect_ex(("127.0.0.1", urlsplit(page_line.split()[-1]).port)) == 0
 
 
 def test_open_shows_a_running_cluster_and_leaves_it_as_it_is(terminal: Terminal, tmp_path: Path) -> None:
-    opened, browser = tmp_path / "opened", tmp_path / "browser"
+    """`cluster up --open` only adds the dashboard to a running cluster. A fake browser records the opened addresses."""
+    opened = tmp_path / "opened"
+    browser = tmp_path / "browser"
     browser.write_text(f'#!/bin/sh\necho "$1" >> "{opened}"\n')
     browser.chmod(0o755)
     terminal.environment["BROWSER"] = str(browser)
@@ -73,11 +82,13 @@ def test_open_shows_a_running_cluster_and_leaves_it_as_it_is(terminal: Terminal,
 
 
 def test_the_commands_of_the_demo_work_in_a_fresh_shell(terminal: Terminal, tmp_path: Path) -> None:
+    """The lines that the demo suggests run as printed, in a shell that has no raftkv on its PATH."""
     terminal.environment["TMPDIR"] = str(tmp_path)
     demo = terminal.start("demo", "--nodes", "3", "--kills", "1", "--stay")
     assert any(line.startswith("Try it") for line in demo.stdout)
     script = "".join(itertools.takewhile(str.strip, demo.stdout))
-    assert "#" not in script  # an interactive zsh has no comments
+    # An interactive zsh has no comments.
+    assert "#" not in script
     kept = {name: value for name, value in terminal.environment.items() if name in ("PYTHONPATH", "RAFTKV_TIMEOUT")}
     shell = subprocess.run(
         ["/bin/sh", "-ec", script],

@@ -18,6 +18,11 @@ pytestmark = pytest.mark.integration
 
 
 def test_a_backup_that_does_not_fit_leaves_the_previous_one(tmp_path):
+    """The manual's shell block runs twice.
+
+    First, gzip may write only 8 KiB of a backup of 100 kB, as on a full disk.
+    """
+    # `BLOCK` finds the code blocks of a page.
     (block,) = [text for *_, text in BLOCK.findall((ROOT / "docs/operate/backups.md").read_text()) if "gzip" in text]
     backup = tmp_path / "backup.gz"
     backup.write_bytes(b"previous")
@@ -30,4 +35,7 @@ def test_a_backup_that_does_not_fit_leaves_the_previous_one(tmp_path):
                 {block.removeprefix("$ ")}"""
             variables = environment(RAFTKV_ENDPOINTS=cluster.endpoints[0], RAFTKV_TIMEOUT="30s")
             done = subprocess.run(["bash", "-c", script], cwd=tmp_path, env=variables, check=False)
-            assert (done.returncode == 0, backup.read_bytes() != b"previous") == (fits, fits)
+            has_succeeded = done.returncode == 0
+            is_replaced = backup.read_bytes() != b"previous"
+            assert has_succeeded == fits
+            assert is_replaced == fits

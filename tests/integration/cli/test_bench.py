@@ -1,4 +1,8 @@
-"""`raftkv bench` on raftkv and on etcd, with TLS, as a user who may use only the prefix app/."""
+"""`raftkv bench` on raftkv and on etcd, with TLS, as a user who may use only the prefix app/.
+
+A run writes under a random prefix of its own, and must remove its keys and leases in the end. It must not touch
+`NEIGHBOURS`, which are the keys of another run and of an application.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +51,16 @@ main()
 
 
 @dataclass
-class Site:
+class BenchTarget:
+    """One real node, a client of it as root, and the variables that make a command log in as the user `app`."""
+
     cluster: LocalCluster
     root: Client
     variables: dict[str, str]
     lease: int  # somebody else's
 
     def bench(self, *words: str, code: int = 0) -> tuple[Any, str]:
+        """Run the command in this process, and assert its exit code. Return the parsed report, if any, and stderr."""
         ended, out, error = call_raftkv("-o", "json", "bench", *words, **self.variables)
         assert ended == code, error
         return json.loads(out or "null"), error.decode()
@@ -62,7 +69,8 @@ class Site:
     def under_load(self, *words: str) -> Iterator[subprocess.Popen[str]]:
         """Start a long run without the packages of the extra `server`, and wait until it measures."""
         command = [sys.executable, "-c", BASE_INSTALL, "bench", *words, "--prefix=app/", "--duration=1h", "--warmup=0"]
-        env, before = environment(**self.variables, RAFTKV_OUTPUT="json"), self.revision()
+        env = environment(**self.variables, RAFTKV_OUTPUT="json")
+        before = self.revision()
         with subprocess.Popen(command, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
             try:
                 until(lambda: self.revision() > before + 12 or process.poll() is not None, "some writes")
@@ -77,11 +85,13 @@ class Site:
         return [item.key for item in self.root.range("", prefix=True, keys_only=True)]
 
     def assert_clean(self) -> None:
-        assert (self.keys(), self.root.leases()) == (NEIGHBOURS, (self.lease,))
+        """Assert that only the neighbours' keys and their lease exist."""
+        assert self.keys() == NEIGHBOURS
+        assert self.root.leases() == (self.lease,)
 
 
 @pytest.fixture(scope="module", params=KINDS)
-def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def target(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BenchTarget]:
     with running_cluster(request.param, tmp_path_factory.mktemp("bench"), 1, tls=True, arguments=QUICK_HASHES) as made:
         with Client(made.endpoints, tls=made.local.tls, timeout=30) as setup:
             lease = setup.grant_lease(3600).id
@@ -97,7 +107,7 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         variables |= {"RAFTKV_ENDPOINTS": made.endpoints[0], "RAFTKV_TIMEOUT": "30s"}
         variables |= {"RAFTKV_USER": "app", "RAFTKV_PASSWORD": PASSWORD}
         with Client(made.endpoints, tls=made.local.tls, timeout=30, **ROOT) as root:
-            yield Site(made.local, root, variables, lease)
+            yield BenchTarget(made.local, root, variables, lease)
 
 
 @pytest.mark.parametrize(
@@ -113,18 +123,23 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         ("watch --watchers=3 --keys=1", 1),
     ],
 )
-def test_a_workload_does_what_it_counts_and_leaves_nothing(site: Site, line: str, revisions_each: int) -> None:
-    before = site.revision()
-    result, _ = site.bench(*line.split(), *SHORT)
-    assert (result["errors"], result["interrupted"], result["cleaned_up"]) == ({}, False, True)
+def test_a_workload_does_what_it_counts_and_leaves_nothing(target: BenchTarget, line: str, revisions_each: int) -> None:
+    """The store's revision confirms the reported count. `revisions_each` is the number of writes per request."""
+    before = target.revision()
+    result, _ = target.bench(*line.split(), *SHORT)
+    assert result["errors"] == {}
+    assert result["interrupted"] is False
+    assert result["cleaned_up"] is True
     assert 0 < result["latency_ms"]["p50"] <= result["latency_ms"]["max"]
     # The preparation and the cleanup take up to four revisions.
-    assert 2 <= site.revision() - before - revisions_each * result["requests"]["succeeded"] <= 4
-    site.assert_clean()
+    assert 2 <= target.revision() - before - revisions_each * result["requests"]["succeeded"] <= 4
+    target.assert_clean()
 
 
-def test_many_keys_are_written_first_and_deleted_in_parts(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    deleted, delete = [], AsyncClient.delete
+def test_many_keys_are_written_first_and_deleted_in_parts(target: BenchTarget, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a limit of 30 keys per delete, 300 keys go in ten parts."""
+    deleted = []
+    delete = AsyncClient.delete
 
     async def counting(*arguments: Any, **options: Any) -> Any:
         deleted.append((result := await delete(*arguments, **options)).deleted)
@@ -132,31 +147,36 @@ def test_many_keys_are_written_first_and_deleted_in_parts(site: Site, monkeypatc
 
     monkeypatch.setattr(AsyncClient, "delete", counting)
     monkeypatch.setattr(keyspace, "DELETE_KEYS_MAX", 30)
-    site.bench("get", "--keys=300", *SHORT)
+    target.bench("get", "--keys=300", *SHORT)
+    # The cleanup then deletes the run's whole prefix until it finds nothing, which removes one more key.
     assert deleted == [30] * 10 + [1, 0]
-    site.assert_clean()
+    target.assert_clean()
 
 
-def test_leases_that_the_callers_left_are_revoked(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leases_that_the_callers_left_are_revoked(target: BenchTarget, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each of the three callers takes one lock and fails to revoke its lease. The cleanup revokes them."""
+
     async def fail(*_: object) -> None:
         raise Unavailable("not now")
 
     monkeypatch.setattr(Lease, "_revoke", fail)
     monkeypatch.setattr(Lease, "_revoke_in_background", lambda _: None)
-    result, _ = site.bench("lock", *SHORT, "--duration=0.000001", code=1)
+    result, _ = target.bench("lock", *SHORT, "--duration=0.000001", code=1)
     assert result["errors"] == {"Unavailable": {"count": 3, "first": "not now"}}
-    site.assert_clean()
+    target.assert_clean()
 
 
-def test_each_watcher_has_its_own_watch_on_the_server(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    joined, add = [], WatchStream.add
+def test_each_watcher_has_its_own_watch_on_the_server(target: BenchTarget, monkeypatch: pytest.MonkeyPatch) -> None:
+    joined = []
+    add = WatchStream.add
     monkeypatch.setattr(WatchStream, "add", lambda stream, queue: joined.append(stream) or add(stream, queue))
-    site.bench("watch", "--watchers=4", *SHORT)
+    target.bench("watch", "--watchers=4", *SHORT)
     assert len(joined) == len(set(joined)) == 4
 
 
-def test_an_event_that_one_watcher_misses_is_an_error(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    failures, next_event = [Unavailable("gone")], Watch.__anext__
+def test_an_event_that_one_watcher_misses_is_an_error(target: BenchTarget, monkeypatch: pytest.MonkeyPatch) -> None:
+    failures = [Unavailable("gone")]
+    next_event = Watch.__anext__
 
     async def fail_once(watch: Watch) -> Any:
         if failures:
@@ -164,9 +184,10 @@ def test_an_event_that_one_watcher_misses_is_an_error(site: Site, monkeypatch: p
         return await next_event(watch)
 
     monkeypatch.setattr(Watch, "__anext__", fail_once)
-    start = Watches.start  # only the wait for events gets a short timeout
+    # Only the wait for events gets a short timeout.
+    start = Watches.start
     monkeypatch.setattr(Watches, "start", lambda self, clients, keys, _: start(self, clients, keys, 0.1))
-    result, _ = site.bench("watch", "--watchers=2", *SHORT, code=1)
+    result, _ = target.bench("watch", "--watchers=2", *SHORT, code=1)
     assert list(result["errors"]) == ["EventMissing"]
     assert result["errors"]["EventMissing"]["first"].endswith("a watch has failed: gone")
 
@@ -175,46 +196,54 @@ def test_an_event_that_one_watcher_misses_is_an_error(site: Site, monkeypatch: p
     ("words", "code", "text"),
     [([], 1, "choose a --prefix"), (["--prefix=app/", "--value-size=1.6M"], 2, "'--value-size': too large")],
 )
-def test_a_run_that_cannot_work_ends_at_once(site: Site, words: list[str], code: int, text: str) -> None:
-    result, error = site.bench("put", "--duration=1h", *words, code=code)
+def test_a_run_that_cannot_work_ends_at_once(target: BenchTarget, words: list[str], code: int, text: str) -> None:
+    """The user may not write under the default prefix, and a value of 1.6M exceeds the node's limit on requests."""
+    result, error = target.bench("put", "--duration=1h", *words, code=code)
     assert result is None
     assert text in error
     assert "clean up" not in error
 
 
-def test_a_signal_ends_the_run_with_results_and_cleanup(site: Site) -> None:
+def test_a_signal_ends_the_run_with_results_and_cleanup(target: BenchTarget) -> None:
     for signum, line in (signal.SIGINT, "put --rate=200"), (signal.SIGTERM, "lock --contended"):
-        with site.under_load(*line.split(), "--callers=4") as process:
+        with target.under_load(*line.split(), "--callers=4") as process:
             process.send_signal(signum)
             out, error = process.communicate()
         assert process.returncode == 128 + signum, error
         result = json.loads(out)
-        assert (result["interrupted"], result["cleaned_up"], result["errors"]) == (True, True, {})
+        assert result["interrupted"] is True
+        assert result["cleaned_up"] is True
+        assert result["errors"] == {}
         assert result["requests"]["succeeded"] > 0
-        site.assert_clean()
+        target.assert_clean()
 
 
-def test_with_a_frozen_server_every_request_counts_and_the_printed_command_cleans_up(site: Site) -> None:
-    with site.under_load("put", "--rate=200", "--callers=2") as process:
-        site.cluster.pause("n1")
+def test_with_a_frozen_server_every_request_counts_and_the_printed_command_cleans_up(target: BenchTarget) -> None:
+    """The node freezes during a run, so the cleanup cannot finish. The command prints how to clean up later."""
+    with target.under_load("put", "--rate=200", "--callers=2") as process:
+        target.cluster.pause("n1")
         try:
             # The first Ctrl-C ends the load, and a later one the cleanup.
             until(lambda: process.send_signal(signal.SIGINT) or select.select([process.stdout], [], [], 0.5)[0])
             out, error = process.communicate()
         finally:
-            site.cluster.resume("n1")
+            target.cluster.resume("n1")
     result = json.loads(out)
-    assert (result["interrupted"], result["cleaned_up"]) == (True, False)
+    assert result["interrupted"] is True
+    assert result["cleaned_up"] is False
+    # Every request that was due at 200 per second is counted, whether it has succeeded, failed or is unfinished.
     assert sum(result["requests"].values()) == pytest.approx(200 * result["elapsed_s"], rel=0.01, abs=2)
     assert PASSWORD not in error
     _, *words = shlex.split(error.partition("keys, run:\n")[2].splitlines()[0])
-    assert site.keys() != NEIGHBOURS
+    assert target.keys() != NEIGHBOURS
+    # Repeat the printed delete until it finds no keys, because the node may still apply writes that it had received.
     until(lambda: call_raftkv(*words, RAFTKV_PASSWORD=PASSWORD)[:2] == (0, b"0\n"), "the end of late writes")
-    site.assert_clean()
+    target.assert_clean()
 
 
-def test_a_terminal_shows_progress_and_then_only_the_results(site: Site) -> None:
-    shown = run_on_terminal("bench", "put", *SHORT, "--rate=20", "--duration=0.6", **site.variables)
+def test_a_terminal_shows_progress_and_then_only_the_results(target: BenchTarget) -> None:
+    shown = run_on_terminal("bench", "put", *SHORT, "--rate=20", "--duration=0.6", **target.variables)
+    # Each redraw of the progress line begins by clearing its row.
     _, *progress, results = shown.split("\r\x1b[K")
     assert progress[0] == "bench … connecting"
     assert results.startswith("Workload    put, 10,000 keys of 256 B\n")

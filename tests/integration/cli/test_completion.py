@@ -51,13 +51,15 @@ class Bash:
 
     def shown_until(self, text: str, limit_s: float) -> str:
         """The output up to `text`, or all output within `limit_s` if `text` does not appear."""
-        shown, deadline = b"", time.monotonic() + limit_s
+        shown = b""
+        deadline = time.monotonic() + limit_s
         while text.encode() not in shown and (left_s := deadline - time.monotonic()) > 0:
             if select.select([self._terminal], [], [], left_s)[0]:
                 shown += os.read(self._terminal, 10_000)
         return shown.decode(errors="replace")
 
     def completes(self, typed: str, whole: str) -> None:
+        """Type the text and TAB, and assert that bash then shows `whole`."""
         self.type(f"{typed}\t")
         shown = self.shown_until(whole, 60)
         self.type(DELETE_LINE)
@@ -74,6 +76,7 @@ class Bash:
 
 @pytest.fixture(scope="module")
 def bash() -> Iterator[Bash]:
+    """A bash with raftkv's completion, whose endpoint is a real node n1 with four keys that need quoting."""
     with LocalCluster(1) as cluster:
         with Client(cluster.endpoints) as client:
             for key in ("my key", "ns:a:b", b"bin\x01\xff", "it's"):
@@ -104,6 +107,8 @@ def test_tab_completes(bash: Bash, typed: str, whole: str) -> None:
 
 
 def test_without_a_cluster_nothing_is_offered_and_no_error_appears(bash: Bash) -> None:
+    """The completion asks the endpoint on the command line, where nothing listens, and gives up in silence."""
+    # This uses the product's own short time limits. The last line restores the long ones for other tests.
     bash.type(f'raftkv() {{ {sys.executable} -m raftkv "$@"; }}\n')
     bash.type("raftkv --endpoints 127.0.0.1:1 get my\t")
     bash.type(f"{DELETE_LINE}echo do''ne\n")

@@ -9,8 +9,14 @@ pytestmark = [pytest.mark.full, pytest.mark.integration]
 
 
 def test_only_a_terminal_gets_escapes(raftkv_client):
+    """The key has the sequence that clears the screen, and the value has a bell and a byte that is not UTF-8.
+
+    `call_raftkv` runs a command with pipes, and `run_on_terminal` on a pseudo-terminal.
+    """
     client = raftkv_client.with_options(timeout=30)
-    prefix, flag = client.namespace.decode(), f"--endpoints={','.join(client.endpoints)}"
+    # The client puts its keys under a prefix, which the commands must be given.
+    prefix = client.namespace.decode()
+    flag = f"--endpoints={','.join(client.endpoints)}"
     key = f"{prefix}\x1b[2J"
     with client.lease(60) as lease:
         revision = client.put("\x1b[2J", b"a\x07\n\xff", lease=lease).revision

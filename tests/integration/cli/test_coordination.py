@@ -1,4 +1,11 @@
-"""`raftkv lease`, `watch`, `lock` and `elect` as they are used: real processes on a cluster whose nodes are killed."""
+"""`raftkv lease`, `watch`, `lock` and `elect` as they are used: real processes on a cluster whose nodes are killed.
+
+The tests share three real nodes, which are healed before each test. `terminal.run` and `terminal.call` run a command,
+assert its exit code, 0 by default, and return stdout, or stderr for a failure. `terminal.start` leaves it running.
+
+`lock -- COMMAND` exits with its command's code, with 124 if --wait has passed, and with 125 if the lock was lost. An
+exit code of 128 + N stands for the signal N. Without a command, `lock` prints its key and value, and keeps the lock.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +44,12 @@ def lines(process: subprocess.Popen[str], count: int) -> list[str]:
         end.cancel()
 
 
-BY_CTRL_C = (130, "", "\n")  # the line end is for the terminal, which shows ^C
+# The result of `ended` after Ctrl-C. The line end is for the terminal, which shows ^C.
+BY_CTRL_C = (130, "", "\n")
 
 
 def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
+    """Wait for the process, and return its exit code and the rest of its stdout and stderr."""
     out, error = process.communicate(timeout=100)
     return process.returncode, out, error
 
@@ -80,14 +89,17 @@ def left_behind(client: Client, before: set[int]) -> set[int]:
 
 
 def test_a_lease_from_grant_to_revoke(terminal: Terminal, client: Client) -> None:
-    granted = terminal.call("lease", "grant", "3600")  # nothing renews it during the test
+    # Nothing renews this lease during the test.
+    granted = terminal.call("lease", "grant", "3600")
     id_ = granted.split()[1]
     assert granted == f"lease {id_} granted with TTL(3600s)\n"
     assert terminal.call("put", "lease/k", "v", "--lease", id_) == "OK\n"
     assert f"{id_}\n" in terminal.call("lease", "list")
     assert "attached keys([lease/k])" in terminal.call("lease", "ttl", id_, "--keys")
     shown = json.loads(terminal.call("lease", "timetolive", id_, "-o", "json"))
-    assert (shown["id"], shown["granted-ttl"], shown["keys"]) == (int(id_, 16), 3600, None)
+    assert shown["id"] == int(id_, 16)
+    assert shown["granted-ttl"] == 3600
+    assert shown["keys"] is None
     assert terminal.call("lease", "keep-alive", id_, "--once") == f"lease {id_} keepalived with TTL(3600)\n"
     assert "| " in terminal.call("lease", "ttl", id_, "-o", "table")
     assert terminal.call("lease", "revoke", id_) == f"lease {id_} revoked\n"
@@ -106,11 +118,13 @@ def test_keep_alive_outlives_the_leader_and_ends_with_the_lease(
     keeping = terminal.start("lease", "keep-alive", f"{lease.id:x}")
     assert lines(keeping, 1) == [renewed]
     raftkv_cluster.kill("leader")
-    assert lines(keeping, 4) == [renewed] * 4  # this takes longer than the lease's time to live
+    # Four renewals take longer than the lease's time to live.
+    assert lines(keeping, 4) == [renewed] * 4
     assert lease.id in leases(client)
     client.revoke_lease(lease.id)
     code, out, error = ended(keeping)
-    assert (code, error) == (1, "")
+    assert code == 1
+    assert error == ""
     assert out.endswith(f"lease {lease.id:016x} expired or revoked.\n")
 
 
@@ -158,6 +172,7 @@ def test_a_watch_shows_what_it_is_asked_for(terminal: Terminal, client: Client) 
     client.delete("f/a")
     client.put("f/b", "\n")
     expected = {
+        # Each event has a line for its type, its key and its value. --prev-kv adds the previous key and value.
         ("--filter", "nodelete"): ["PUT", "f/a", "1", "PUT", "f/a", "2", "PUT", "f/b", "", ""],
         ("--filter", "noput", "--prev-kv"): ["DELETE", "f/a", "2", "f/a", ""],
         ("--hex", "--filter", "noput"): ["DELETE", r"\x66\x2f\x61", ""],
@@ -167,12 +182,14 @@ def test_a_watch_shows_what_it_is_asked_for(terminal: Terminal, client: Client) 
         assert lines(watching, len(shown)) == shown
         watching.terminate()
     watching = terminal.start("watch", "f/a", "f/c", "--rev", str(begin), "-o", "table")
+    # The table has three lines of frame and heading, four events, and a closing line.
     table = lines(watching, 8)
     assert [line.split()[1] for line in table if line.startswith("| ")] == ["EVENT", "PUT", "PUT", "DELETE", "PUT"]
 
 
 def test_a_watch_tells_an_expired_key_in_its_table(terminal: Terminal, client: Client) -> None:
-    lease = client.grant_lease(6)  # long enough to bind a key to it, even on a busy machine
+    # The TTL is long enough to attach a key to the lease, even on a busy machine.
+    lease = client.grant_lease(6)
     begin = client.put("expiring", "1", lease=lease.id).revision
     watching = terminal.start("watch", "expiring", "--rev", str(begin), "--filter", "noput", "-o", "table")
     assert "EXPIRE" in lines(watching, 4)[3]
@@ -182,7 +199,8 @@ def test_a_watch_of_history_that_is_gone_says_from_where_on(terminal: Terminal, 
     begin = client.put("c", "1").revision
     now = client.put("c", "2").revision
     client.compact(now)
-    for endpoint in client.endpoints:  # after this read, the node has applied the compaction
+    # After a linearizable read, the node has applied the compaction.
+    for endpoint in client.endpoints:
         with Client(endpoint) as one:
             one.get("c")
     error = terminal.run("watch", "c", "--rev", str(begin), code=1)
@@ -190,7 +208,9 @@ def test_a_watch_of_history_that_is_gone_says_from_where_on(terminal: Terminal, 
     watching = terminal.start("watch", "c", "--rev", str(begin), "-o", "json")
     code, out, _ = ended(watching)
     answer = json.loads(out)
-    assert (code, answer["Canceled"], answer["CompactRevision"]) == (1, True, now)
+    assert code == 1
+    assert answer["Canceled"] is True
+    assert answer["CompactRevision"] == now
 
 
 def test_a_watch_ends_when_its_reader_has_closed_the_pipe(terminal: Terminal, client: Client) -> None:
@@ -223,7 +243,8 @@ def test_a_watch_runs_a_command_for_each_change_while_leaders_die(
     raftkv_cluster.restart(gone)
     watching.send_signal(signal.SIGINT)
     code, out, error = ended(watching)
-    assert (code, error) == (130, "")
+    assert code == 130
+    assert error == ""
     assert out.splitlines() == [word for n in range(12) for word in ("PUT", f"c/{n}", "x" if n else "0")]
 
 
@@ -234,13 +255,15 @@ def test_a_signal_ends_a_watch_with_its_command(terminal: Terminal, client: Clie
     watching = terminal.start("watch", "s", "--rev", str(begin), "--", "sh", "-c", script)
     wait_for(terminal, "started")
     watching.send_signal(number)
-    code, out, _ = ended(watching)  # the shell may report on stderr how its `sleep` ended
+    # The shell may report on stderr how its `sleep` ended, so stderr is not checked.
+    code, out, _ = ended(watching)
     assert code == 128 + number
     assert out == "PUT\ns\n1\nasked\n"
     assert not runs(int(wait_for(terminal, "inner")))
 
 
 def test_a_value_that_no_environment_can_hold_ends_the_watch(terminal: Terminal, client: Client) -> None:
+    """The command gets the value in a variable, and Linux allows only 128 KiB for one."""
     begin = client.put("large", "x" * 300_000).revision
     error = terminal.run("watch", "large", "--rev", str(begin), "--", "true", code=1)
     assert error.startswith(f'Error: true cannot be run for PUT of "large" in revision {begin}, with 300')
@@ -272,7 +295,9 @@ def test_a_lock_is_given_back_at_a_signal(terminal: Terminal, client: Client, nu
 
 
 def test_an_interrupted_waiter_leaves_the_queue(terminal: Terminal, client: Client) -> None:
-    lock = ("lock", "busy", "--ttl", "600")  # so long that a lease that is not revoked still exists at the end
+    """A waiter that is signalled or gives up removes its key and its lease, and never runs its command."""
+    # The TTL is so long that a lease that is not revoked still exists at the end.
+    lock = ("lock", "busy", "--ttl", "600")
     with client.lock("busy", ttl=30):
         before = leases(client)
 
@@ -288,6 +313,7 @@ def test_an_interrupted_waiter_leaves_the_queue(terminal: Terminal, client: Clie
         error = terminal.run(*lock, "--wait", "300ms", "--", "touch", "ran", code=124)
         holder = f"it is held by '{socket.gethostname()}:{os.getpid()}'"
         assert error == f"Error: busy was not free within 0.3 s: {holder}\n"
+        # Without a command, giving up is an ordinary failure.
         assert terminal.run(*lock, "--wait", "300ms", code=1) == error
         error = terminal.run(*lock, "--wait", "0", "--", "touch", "ran", code=124)
         assert error == f"Error: busy is not free: {holder}\n"
@@ -318,13 +344,15 @@ def test_a_command_gets_its_locks_variables_and_its_exit_code_is_returned(termin
 
 
 def test_guarded_writes_end_with_the_lock(terminal: Terminal, client: Client) -> None:
+    """Writes with a lock's guard succeed while the lock is held, and are refused after its release."""
     raftkv = f"{sys.executable} -m raftkv"
     script = f"""
         {raftkv} put g/k under --guard "$RAFTKV_GUARD" && echo "$RAFTKV_GUARD" &&
         {raftkv} del g/other --guard "$RAFTKV_GUARD"
     """
     ok, guard, deleted = terminal.run("lock", "g/lock", "--", "sh", "-c", script).splitlines()
-    assert (ok, deleted) == ("OK", "0")
+    assert ok == "OK"
+    assert deleted == "0"
     for words in (["put", "g/k", "late"], ["del", "g/k"]):
         assert "lock lost: g/lock/" in terminal.call(*words, "--guard", guard, code=1)
     put = 'version("g/k") > "0"\n\nput g/k late\n\n'
@@ -332,12 +360,14 @@ def test_guarded_writes_end_with_the_lock(terminal: Terminal, client: Client) ->
     with client.lock("g/lock") as lock:
         held = f"{lock.key.decode()}:{lock.fence}"
         assert terminal.call("txn", "--guard", held, stdin=put) == "SUCCESS\n\nOK\n"
+        # With several guards, all must hold.
         assert "lock lost" in terminal.call("put", "g/k", "x", "--guard", held, "--guard", guard, code=1)
     item = client.get("g/k")
     assert item is not None
     assert item.value == b"late"
 
 
+# Scripts that run until they are signalled. At SIGTERM, `LOOP` exits, and `DEAF` only creates the file `asked`.
 LOOP = 'trap "echo terminated; exit 5" TERM; touch started; while :; do sleep 0.1; done'
 DEAF = 'trap ": > asked" TERM; touch started; while :; do sleep 0.1; done'
 
@@ -348,7 +378,8 @@ def test_a_command_whose_lock_is_lost_gets_sigterm(terminal: Terminal, client: C
     (item,) = client.range("lost/", prefix=True).items
     client.revoke_lease(item.lease)
     code, out, error = ended(holder)
-    assert (code, out) == (125, "terminated\n")
+    assert code == 125
+    assert out == "terminated\n"
     assert "the lock was lost; sending SIGTERM to the command" in error
     assert f"Error: {item.key.decode()} is not held: " in error
 
@@ -359,7 +390,8 @@ def test_a_command_that_ignores_sigterm_is_killed_with_its_children(terminal: Te
     wait_for(terminal, "started")
     inner = int(wait_for(terminal, "inner"))
     (item,) = client.range("deaf/", prefix=True).items
-    client.delete(item.key)  # the lock is lost, although its lease still exists
+    # The lock is lost, although its lease still exists.
+    client.delete(item.key)
     assert ended(holder)[0] == 125
     assert (terminal.directory / "asked").exists()
     wait_gone([inner])
@@ -387,7 +419,8 @@ def test_a_command_does_not_outlive_the_process_that_keeps_its_lock(terminal: Te
     holder.kill()
     inner = int((terminal.directory / "inner").read_text())
     wait_gone([inner])
-    client.revoke_lease(client.range("orphan/", prefix=True).items[0].lease)  # other tests count leases
+    # Other tests count leases.
+    client.revoke_lease(client.range("orphan/", prefix=True).items[0].lease)
 
 
 @pytest.mark.failover
@@ -422,7 +455,8 @@ def test_a_stopped_holder_does_not_go_on(terminal: Terminal, client: Client) -> 
         assert lock.held
         holder.send_signal(signal.SIGCONT)
         code, out, error = ended(holder)
-        assert (code, out) == (125, "terminated\n")
+        assert code == 125
+        assert out == "terminated\n"
         assert "the lock was lost" in error
         assert lock.held
 
@@ -431,11 +465,16 @@ def test_a_stopped_holder_does_not_go_on(terminal: Terminal, client: Client) -> 
 
 
 def test_an_election_with_an_observer(terminal: Terminal, client: Client, raftkv_cluster: LocalCluster) -> None:
+    """The observer prints each leader.
+
+    The second candidate takes over although a node dies, and then loses its lease.
+    """
     before = leases(client)
     looking = terminal.start("elect", "e", "--listen")
     first = terminal.start("elect", "e", "one")
     key, value = lines(first, 2)
-    assert (key[:2], value) == ("e/", "one")
+    assert key[:2] == "e/"
+    assert value == "one"
     assert lines(looking, 2) == [key, "one"]
     second = terminal.start("elect", "e", "two", "-o", "json")
     until(lambda: client.range("e/", prefix=True).count == 2, "the second candidate")
@@ -447,7 +486,8 @@ def test_an_election_with_an_observer(terminal: Terminal, client: Client, raftkv
     assert lines(looking, 2) == [_text(shown["key"]), "two"]
     client.revoke_lease(shown["lease"])
     code, out, error = ended(second)
-    assert (code, out) == (1, "")
+    assert code == 1
+    assert out == ""
     assert error.startswith(f"Error: {_text(shown['key'])} is not held: ")
     looking.send_signal(signal.SIGINT)
     assert ended(looking) == BY_CTRL_C

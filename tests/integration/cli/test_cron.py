@@ -1,4 +1,9 @@
-"""`raftkv cron` as it is used: real processes, real commands, and the history that the cluster keeps of them."""
+"""`raftkv cron` as it is used: real processes, real commands, and the history that the cluster keeps of them.
+
+The processes of a job elect a leader, the job's `runner`, which runs the command. The others are its `standby`. A job's
+`history` has the newest run first. The command gets `$RAFTKV_GUARD`, which is `<the leader's key>:<token>`, so deleting
+that key takes the leadership away. --grace is the time between SIGTERM and SIGKILL.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,9 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
-LONG_TTL = ("--ttl", "10m")  # longer than any wait here, so a takeover proves that the leader has resigned
+# This TTL is longer than any wait here, so a takeover proves that the leader has resigned.
+LONG_TTL = ("--ttl", "10m")
+# Every ten years. A run happens only after `make_due`, or on request.
 RARELY = "@every 87600h"
 # A shell with a subprocess that ignores SIGTERM. The file `pids` appears when both run.
 STUBBORN = "(trap '' TERM; exec sleep 600) & echo $$ $! > new; mv new pids; wait"
@@ -33,17 +40,21 @@ class Cron:
     """One job, and the processes that a test starts for it."""
 
     def __init__(self, terminal: Terminal, client: Client, name: str) -> None:
-        self.terminal, self.client, self.name = terminal, client, name
+        self.terminal = terminal
+        self.client = client
+        self.name = name
         self.jobs = Jobs(client)
 
     def start(self, schedule: str, script: str, *options: str) -> subprocess.Popen[str]:
+        """Start a `raftkv cron` process for the job, whose command is this shell script."""
         return self.terminal.start("cron", self.name, schedule, *LONG_TTL, *options, "--", "sh", "-c", script)
 
     def job(self, condition=lambda job: job.schedule) -> Job:
+        """Wait until the job exists and `condition` holds for it, and return it."""
         return until(lambda: (job := self.jobs.get(self.name)) and condition(job) and job, "the job's state")
 
     def make_due(self) -> None:
-        """Store what a job has stored that last ran long ago."""
+        """Record that the job last ran in 2001, so that a run is due at once."""
         self.client.put(f"{self.name}/.schedule/done", "2001-01-01T00:00:00+00:00")
 
     def runs(self, count: int) -> list[JobRun]:
@@ -60,6 +71,7 @@ class Cron:
         return text
 
     def pids(self) -> list[int]:
+        """Wait for the file `pids`, and return the process IDs in it."""
         return list(map(int, self.take("pids").split()))
 
 
@@ -73,6 +85,7 @@ def cron(raftkv_cluster: LocalCluster, raftkv_namespace: str, tmp_path: Path) ->
 
 
 def stop(process: subprocess.Popen[str], signal_number: int = signal.SIGTERM) -> tuple[str, str]:
+    """Signal the process, assert that it exits with 0, and return its stdout and stderr."""
     process.send_signal(signal_number)
     out, error = process.communicate(timeout=100)
     assert process.returncode == 0, error
@@ -81,6 +94,7 @@ def stop(process: subprocess.Popen[str], signal_number: int = signal.SIGTERM) ->
 
 
 def test_a_run_gets_its_variables_and_a_failure_is_recorded_with_the_end_of_stderr(cron: Cron) -> None:
+    """The first run fails after much output. The second one writes its scheduled time to a key, with its guard."""
     script = f"""
         test -e failed && exec {join(RAFTKV)} put "$RAFTKV_JOB/out" "$RAFTKV_JOB_TIME" --guard "$RAFTKV_GUARD"
         touch failed; cat; seq 1000 >&2; echo "disk is füll" >&2; exit 3
@@ -88,22 +102,31 @@ def test_a_run_gets_its_variables_and_a_failure_is_recorded_with_the_end_of_stde
     cron.make_due()
     process = cron.start("0 0 1 1 *", script, "--timezone", "Asia/Tokyo", "--owner", "ada")
     (failed,) = cron.runs(1)
-    assert (failed.outcome, failed.runner, f"{failed.scheduled:%m-%d %H}") == ("failed", "ada", "12-31 15")
+    # Midnight on January 1 in Tokyo is 15:00 on December 31 in UTC.
+    assert failed.outcome == "failed"
+    assert failed.runner == "ada"
+    assert f"{failed.scheduled:%m-%d %H}" == "12-31 15"
     assert failed.error.startswith("exit code 3: ...")
     assert failed.error.endswith("\n999\n1000\ndisk is füll")
     cron.jobs.run_now(cron.name)
     succeeded = cron.runs(2)[1]
-    assert (succeeded.outcome, succeeded.error) == ("succeeded", "")
+    assert succeeded.outcome == "succeeded"
+    assert succeeded.error == ""
     assert cron.client.get(f"{cron.name}/out").text == succeeded.scheduled.isoformat()
     out, error = stop(process)
     assert out == "OK\n"
     assert error.startswith(f"{cron.name}: 0 0 1 1 * (Asia/Tokyo); the next time is ")
+    # The process passes on all of the command's stderr, and does not repeat it in its own error.
     assert "".join(f"{number}\n" for number in range(1, 1001)) + "disk is füll\nError: the run for " in error
     assert error.count("disk is füll") == 1
     assert cron.job().runner is None
 
 
 def test_a_signal_reaches_the_command_and_the_successor_starts_when_it_has_ended(cron: Cron) -> None:
+    """After SIGTERM, the first process stays the leader while its command cleans up, which lasts until `go` exists.
+
+    The run counts as interrupted despite its exit code 0, so with --at-least-once the successor repeats it.
+    """
     script = """
         test -e go && exit
         trap 'echo > told; until test -e go; do sleep 0.05; done; echo tidied up >&2; exit 0' TERM
@@ -129,6 +152,7 @@ def test_a_signal_reaches_the_command_and_the_successor_starts_when_it_has_ended
 
 
 def test_lost_leadership_stops_the_command_even_if_nobody_reads_stderr(cron: Cron) -> None:
+    """`yes` fills the pipe of stderr. The loss must still end all processes of the command, and void its guard."""
     cron.make_due()
     script = f"test -e guard && exit; echo $RAFTKV_GUARD > guard; yes >&2 & {STUBBORN}"
     process = cron.start(RARELY, script, "--ttl", "9s", "--grace", "100ms")
@@ -138,17 +162,20 @@ def test_lost_leadership_stops_the_command_even_if_nobody_reads_stderr(cron: Cro
     wait_gone(pids)
     assert "lock lost" in cron.terminal.call("put", f"{cron.name}/out", "late", "--guard", guard, code=1)
     assert cron.runs(1)[0].outcome == "interrupted"
-    cron.job(lambda job: job.runner)  # it has campaigned again
+    # Wait until the process has campaigned again.
+    cron.job(lambda job: job.runner)
     assert "leadership was lost; sending SIGTERM to the command" in stop(process, signal.SIGHUP)[1]
 
 
 @pytest.mark.full
 def test_lost_leadership_kills_a_stubborn_command_after_a_long_grace_period(cron: Cron) -> None:
+    """The grace period is longer than the TTL. The process still kills the subprocess at its end, without an error."""
     cron.make_due()
     process = cron.start(RARELY, f"echo $RAFTKV_GUARD > guard; {STUBBORN}", "--ttl", "9s", "--grace", "13s")
     pids = cron.pids()
     cron.client.delete(cron.take("guard").strip().rpartition(":")[0])
-    cron.job(lambda job: job.runner)  # it has campaigned again
+    # Wait until the process has campaigned again.
+    cron.job(lambda job: job.runner)
     wait_gone(pids)
     _, error = stop(process)
     assert "did not exit in time" in error
@@ -161,12 +188,14 @@ def test_a_command_that_hangs_is_stopped_at_its_time_limit(cron: Cron) -> None:
     wait_gone(cron.pids())
     cron.jobs.run_now(cron.name)
     hung, following = cron.runs(2)
-    assert (hung.outcome, hung.error) == ("failed", "it has exceeded its time limit of 3 s; exit code 143")
+    assert hung.outcome == "failed"
+    assert hung.error == "it has exceeded its time limit of 3 s; exit code 143"
     assert following.outcome == "succeeded"
     assert "has exceeded its time limit" in stop(process)[1]
 
 
 def test_the_announced_time_leaves_out_one_that_a_change_skips(cron: Cron) -> None:
+    """A daily job has run in this hour, and is then moved four hours later. It does not run twice on one day."""
     ran_at = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)
     cron.client.put(f"{cron.name}/.schedule/done", ran_at.isoformat())
     moved_to = ran_at + timedelta(hours=4)
@@ -186,18 +215,22 @@ def test_with_drain_a_signal_lets_the_command_finish(cron: Cron) -> None:
     (cron.terminal.directory / "go").touch()
     process.communicate(timeout=100)
     job = cron.job()
-    assert (process.returncode, job.history[0].outcome, job.runner) == (0, "succeeded", None)
+    assert process.returncode == 0
+    assert job.history[0].outcome == "succeeded"
+    assert job.runner is None
     assert job.next_time > datetime.now(UTC)
 
 
 def test_a_late_run_is_skipped(cron: Cron) -> None:
+    """The latest scheduled time is long past, and so more than --max-lateness ago."""
     cron.make_due()
     process = cron.start(RARELY, "echo ran", "--max-lateness", "1m")
     job = cron.job(lambda job: job.history and "late" in job.history[0].error)
     assert job.history[0].outcome == "missed"
     assert job.next_time > datetime.now(UTC) - timedelta(minutes=1)
     out, error = stop(process)
-    assert (out, "is skipped: it would have started" in error) == ("", True)
+    assert out == ""
+    assert "is skipped: it would have started" in error
 
 
 @pytest.mark.full
@@ -217,11 +250,13 @@ def test_ctrl_c_on_a_terminal_ends_all_processes_of_the_command(cron: Cron) -> N
             os.close(theirs)
     wait_gone(pids)
     job = cron.job()
-    assert (job.runner, job.history[0].outcome) == (None, "interrupted")
+    assert job.runner is None
+    assert job.history[0].outcome == "interrupted"
 
 
 @pytest.mark.full
 def test_ctrl_z_does_not_leave_the_command_without_its_leader(cron: Cron) -> None:
+    """A suspended process would lose its lease while its command runs on, so it refuses SIGTSTP with a warning."""
     cron.make_due()
     process = cron.start(RARELY, "echo $$ > new; mv new pids; exec sleep 600")
     cron.pids()
@@ -231,6 +266,7 @@ def test_ctrl_z_does_not_leave_the_command_without_its_leader(cron: Cron) -> Non
 
 @pytest.mark.full
 def test_a_daemon_that_keeps_stderr_open_does_not_hold_up_the_job(cron: Cron) -> None:
+    """The run is recorded when the shell dies, although its background process runs on. Later output is passed on."""
     cron.make_due()
     script = "(until test -e go; do sleep 0.05; done; echo later >&2) & echo $! > new; mv new pids; kill -KILL $$"
     process = cron.start(RARELY, script)
@@ -251,12 +287,14 @@ def test_runs_leak_no_descriptors_and_outlive_the_reader_of_stderr(cron: Cron) -
     descriptors = Path(f"/proc/{process.pid}/fd")
     before = len(list(descriptors.iterdir()))
     ended = cron.runs(len(cron.runs(3)) + 15)
+    # A leak of one descriptor per run would add at least 15.
     assert len(list(descriptors.iterdir())) < before + 10
     assert {run.error for run in ended} == {"exit code 1: oops"}
 
 
 @pytest.mark.full
 def test_it_reports_and_waits_out_trouble_with_the_cluster(cron: Cron) -> None:
+    """Neither an unreachable cluster nor a damaged key ends the process. The job runs once the key is repaired."""
     lost = cron.start(RARELY, "true", "--endpoints", f"127.0.0.1:{own_port()}", "--timeout", "200ms")
     assert any("trying again" in line for line in lost.stderr)
     stop(lost)
@@ -269,6 +307,7 @@ def test_it_reports_and_waits_out_trouble_with_the_cluster(cron: Cron) -> None:
 
 
 def test_it_outlives_an_edit_of_its_role_but_needs_the_permission_at_its_start(tmp_path: Path) -> None:
+    """The user `app` may write only jobs/. Running processes survive the loss of that right until it returns."""
     with (
         cluster_with_auth("raftkv", tmp_path / "node", 1) as cluster,
         Client(cluster.endpoints, timeout=30, **ROOT) as root,

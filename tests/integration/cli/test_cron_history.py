@@ -1,6 +1,10 @@
 """Three `raftkv cron` processes and three Python schedulers share a job while processes and nodes are killed.
 
 Each run writes to a journal, a file that the cluster knows nothing of. The job's history must agree with it.
+
+The job is due every second. Its processes elect a leader, the `runner`, and each leadership has a higher `fence`. An
+entry of the history has an outcome: "succeeded", "failed", "interrupted", "missed" for `count` times up to `scheduled`
+that nobody ran, or "unknown" for a time that a leader has claimed without recording a run.
 """
 
 from __future__ import annotations
@@ -89,10 +93,13 @@ class Crew:
     """The job's processes. Each has an owner such as `cron-4`, which is never used again."""
 
     def __init__(self, client: Client, folder: Path, options: list[str]) -> None:
-        self._jobs, self._folder, self._options = Jobs(client), folder, options
+        self._jobs = Jobs(client)
+        self._folder = folder
+        self._options = options
         self._environment = environment(RAFTKV_ENDPOINTS=",".join(client.endpoints))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.history: History = {}  # also the entries that the cluster has dropped since
+        # This also keeps the entries that the cluster has dropped since.
+        self.history: History = {}
 
     def close(self) -> None:
         for process in self.processes.values():
@@ -100,6 +107,7 @@ class Crew:
             process.wait()
 
     def job(self, condition: Callable[[Job], object]) -> Job:
+        """Wait until `condition` holds for the job, and return it. Each look adds to `history`."""
         return until(lambda: (job := self._read()) and condition(job) and job, "the job's state")
 
     def _read(self) -> Job | None:
@@ -110,6 +118,7 @@ class Crew:
         return job
 
     def start(self, kind: str) -> None:
+        """Start a process of the kind "cron", "blocking" or "asyncio", and wait until it has joined the election."""
         owner = f"{kind}-{len(self.processes)}"
         words = [sys.executable, "-c", PYTHON, owner, *self._options]
         if kind == "cron":
@@ -143,6 +152,7 @@ class Crew:
         """Return the runs that have really started, in order."""
         runs = {}
         for owner, time, fence, event in map(str.split, (self._folder / "journal").read_text().splitlines()):
+            # A run has exactly one "started" line, which is its first.
             assert (event == "started") != ((time, fence) in runs), f"{owner} has run {time} twice"
             runs[time, fence] = Run(owner, datetime.fromisoformat(time), int(fence), event)
         return list(runs.values())
@@ -153,7 +163,10 @@ def is_complete(run: JobRun) -> bool:
 
 
 def interrupt(crew: Crew, cluster: LocalCluster, signal_number: int, *, with_node: bool) -> JobRun:
-    """Send a signal to the job's leader in the middle of a run, and return that run once another process leads."""
+    """Send a signal to the job's leader in the middle of a run, and return that run once another process leads.
+
+    `with_node` also kills the cluster's leader. Afterwards, the process is resumed or replaced, and the node restarted.
+    """
     with crew.holding_a_run() as run:
         process = crew.processes[run.runner]
         process.send_signal(signal_number)
@@ -176,9 +189,11 @@ def interrupt(crew: Crew, cluster: LocalCluster, signal_number: int, *, with_nod
 def test_the_history_agrees_with_what_really_ran(
     raftkv_fresh_cluster: LocalCluster, tmp_path: Path, options: list[str]
 ) -> None:
-    cluster, interrupted = raftkv_fresh_cluster, []
+    cluster = raftkv_fresh_cluster
+    interrupted = []
     with Client(cluster.endpoints, timeout=60) as client, contextlib.closing(Crew(client, tmp_path, options)) as crew:
-        for kind in ("cron", "blocking", "cron", "asyncio", "cron", "blocking"):  # they lead in this order
+        # The processes lead in this order.
+        for kind in ("cron", "blocking", "cron", "asyncio", "cron", "blocking"):
             crew.start(kind)
         for signal_number, with_node in [
             *[(signal.SIGKILL, False)] * 2,
@@ -188,7 +203,8 @@ def test_the_history_agrees_with_what_really_ran(
         ]:
             crew.wait_for_runs(3)
             interrupted.append(interrupt(crew, cluster, signal_number, with_node=with_node))
-        for _ in range(2):  # and now at no particular point of a run
+        # Now kill processes and nodes at no particular point of a run.
+        for _ in range(2):
             crew.wait_for_runs(1)
             cluster.kill(node := cluster.wait_leader(timeout_s=60))
             owner = crew.wait_for_runs(1).runner
@@ -204,12 +220,15 @@ def test_the_history_agrees_with_what_really_ran(
     check_records_are_true(journal, history)
     for run in interrupted:
         assert history[run.runner, run.scheduled].outcome == "interrupted"
+        # The journal confirms that the run has started and never ended.
         assert (run.runner, run.scheduled, "started") in {(each.owner, each.time, each.end) for each in journal}
+    # The test has produced every outcome, and every kind of process has led.
     assert {entry.outcome for entry in history.values()} >= {"succeeded", "failed", "interrupted", "missed"}
     assert {run.owner.partition("-")[0] for run in journal} == {"cron", "blocking", "asyncio"}
 
 
 def check_no_time_ran_twice(journal: list[Run], history: History, *, at_least_once: bool) -> None:
+    """Check that the times increase. With `at_least_once`, another process may repeat a run that is not complete."""
     for before, after in pairwise(sorted(journal, key=lambda run: (run.fence, run.time))):
         if at_least_once and before.time == after.time:
             entry = history.get((before.owner, before.time))
@@ -219,6 +238,7 @@ def check_no_time_ran_twice(journal: list[Run], history: History, *, at_least_on
 
 
 def check_runs_are_recorded(journal: list[Run], history: History) -> None:
+    """Check that each run in the journal is in the history, with its real outcome."""
     last_of_leadership = {run.fence: run for run in journal}.values()
     for run in journal:
         entry = history.get((run.owner, run.time))
@@ -229,6 +249,7 @@ def check_runs_are_recorded(journal: list[Run], history: History) -> None:
 
 
 def check_records_are_true(journal: list[Run], history: History) -> None:
+    """Check that complete runs have really ended so, that missed times never ran, and that no time is left out."""
     ends = {(run.owner, run.time): run.end for run in journal}
     covered: set[datetime] = set()
     for key, entry in history.items():

@@ -1,4 +1,8 @@
-"""`raftkv doctor` and the health commands, on real nodes in real trouble."""
+"""`raftkv doctor` and the health commands, on real nodes in real trouble.
+
+`running_cluster` starts three nodes, n1 to n3, unless it is given another size. `ask_raftkv` runs a command in this
+process, and returns its exit code, stdout and stderr.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +28,17 @@ ETCD = pytest.param("etcd", marks=[pytest.mark.full, pytest.mark.system])
 
 
 def finds(endpoint: str, *names: str, among: bool = False, words: tuple[str, ...] = ()) -> dict[str, Any]:
-    """Wait until doctor has just these findings, or with `among` at least these. One look may meet an election."""
+    """Wait until doctor has just these findings, or with `among` at least these, and return them by name.
+
+    Without names, this waits for a healthy cluster. `words` are further options. One look may meet an election.
+    """
     found: dict[str, Any] = {}
 
     def look() -> bool:
         code, out, _ = ask_raftkv(endpoint, "doctor", "-o", "json", "--timeout", "3s", *words)
         report = json.loads(out)
+        # The exit code is 1 exactly if the report is unhealthy, and that is so exactly if a finding is more than a
+        # note.
         assert code == (not report["healthy"]) == any(each["severity"] != "note" for each in report["findings"])
         found.clear()
         found.update({each["name"]: each for each in report["findings"]})
@@ -89,7 +98,8 @@ def test_every_health_command_names_nospace(kind: str, tmp_path: Path) -> None:
             f"{endpoint} is unhealthy: Active Alarm(s): NOSPACE\n",
         )
         (entry,) = json.loads(ask_raftkv(endpoint, "health", "-o", "json")[1])
-        assert (entry["health"], entry["alarms"]) == (False, ["NOSPACE"])
+        assert entry["health"] is False
+        assert entry["alarms"] == ["NOSPACE"]
         assert http(endpoint, "/health")[0] == 503
         assert "NOSPACE" in ask_raftkv(endpoint, "endpoint", "status")[1]
 
@@ -108,6 +118,7 @@ def test_a_local_cluster_on_a_terminal(terminal: Terminal) -> None:
 
 @pytest.mark.full
 def test_a_wrong_clock_and_a_slow_disk(tmp_path: Path) -> None:
+    """Doctor reports a clock that is a minute ahead, and a disk with at least ten syncs of more than 0.1 s."""
     with running_cluster("raftkv", tmp_path) as cluster:
         first = cluster.endpoints[0]
         cluster.local.inject("clock", "n2", "+1m")
@@ -137,11 +148,13 @@ def test_two_voters_with_different_limits_and_an_endpoint_of_another_cluster(tmp
 
 @pytest.mark.full
 def test_older_nodes(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, first_release: Release) -> None:
+    """Nodes up to 0.3.0 cannot give doctor all facts. Doctor says what it has not checked, and still finds outages."""
     last_without_facts = unpack_once("0.3.0", tmp_path_factory)
     with running_cluster("raftkv", tmp_path / "first", 1, command=first_release.command) as cluster:
         finds(cluster.endpoints[0], "single_voter", "not_checked")
     with running_cluster("raftkv", tmp_path / "last", command=last_without_facts.command) as cluster:
         finds(cluster.endpoints[0], "not_checked")
+        # n1 is upgraded to the current version.
         cluster.local.restart("n1", command=NODE_COMMAND)
         found = finds(cluster.endpoints[0], "mixed_versions", "not_checked", among=True)
         assert found["not_checked"]["members"] == ["n2", "n3"]
@@ -151,8 +164,10 @@ def test_older_nodes(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, f
 
 @pytest.mark.full
 def test_only_root_sees_everything_even_without_a_quorum(tmp_path: Path) -> None:
+    """Without root's login, doctor notes what it could not check. A lost quorum is found with or without a login."""
     with cluster_with_auth("raftkv", tmp_path, 3) as cluster:
-        first, root = cluster.endpoints[0], ("--user", f"root:{PASSWORD}")
+        first = cluster.endpoints[0]
+        root = ("--user", f"root:{PASSWORD}")
         add_user(cluster, "web", "web/")
         for words in ((), ("--user", f"web:{PASSWORD}")):
             assert "root's credentials" in finds(first, "not_checked", words=words)["not_checked"]["summary"]

@@ -1,4 +1,8 @@
-"""`ls`, `export` and `import`, against our own node and etcd."""
+"""`ls`, `export` and `import`, against our own node and etcd.
+
+The commands run in this process, against one real node with small limits on requests. An export is one JSON line per
+key. It reads in pages, of which the first has 8 keys and the later ones name the first page's revision.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,16 @@ REQUEST_BYTES_MAX = 100_000
 LIMITS = ("--max-txn-ops", "50", "--max-request-bytes", str(REQUEST_BYTES_MAX))
 
 
-class Store:
-    """A cluster, with a client and the command."""
+class KeyCommands:
+    """Runs commands against a node, and has a client of that node to prepare and inspect its keys."""
 
     def __init__(self, cluster: Cluster, client: Client, **variables: str) -> None:
-        self.cluster, self.client = cluster, client
+        self.cluster = cluster
+        self.client = client
         self.variables = {"RAFTKV_ENDPOINTS": cluster.endpoints[0], "RAFTKV_TIMEOUT": "30s", **variables}
 
     def run(self, *words: object, stdin: bytes = b"", code: int = 0) -> tuple[bytes, str]:
+        """Run a command, assert its exit code, and return its stdout and stderr."""
         ended, out, error = call_raftkv(*words, stdin=stdin, **self.variables)
         assert ended == code, (out, error)
         return out, error.decode()
@@ -47,16 +53,17 @@ class Store:
 
 
 @pytest.fixture(scope="module", params=KINDS)
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def raftkv_or_etcd(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with running_cluster(request.param, tmp_path_factory.mktemp("node"), 1, arguments=LIMITS) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def store(cluster: Cluster) -> Iterator[Store]:
-    with Client(cluster.endpoints, timeout=30) as client:
+def store(raftkv_or_etcd: Cluster) -> Iterator[KeyCommands]:
+    """The shared node, without any keys."""
+    with Client(raftkv_or_etcd.endpoints, timeout=30) as client:
         client.delete("", prefix=True)
-        yield Store(cluster, client)
+        yield KeyCommands(raftkv_or_etcd, client)
 
 
 def before_calls(monkeypatch: pytest.MonkeyPatch, action: Callable[[Any], object]) -> None:
@@ -66,6 +73,7 @@ def before_calls(monkeypatch: pytest.MonkeyPatch, action: Callable[[Any], object
 
 
 def is_write(request: Any) -> bool:
+    """Return whether the request is a transaction with a put."""
     return any(op.HasField("request_put") for op in getattr(request, "success", ()))
 
 
@@ -74,10 +82,11 @@ def numbered(prefix: str, count: int) -> dict[bytes, bytes]:
 
 
 def lines(pairs: dict[bytes, bytes]) -> bytes:
+    """Return an export of these pairs."""
     return "".join(json.dumps({"key": k.decode(), "value": v.decode()}) + "\n" for k, v in pairs.items()).encode()
 
 
-def test_binary_keys_round_trip_through_a_file_a_pipe_and_etcdctl(store: Store, tmp_path: Path) -> None:
+def test_binary_keys_round_trip_through_a_file_a_pipe_and_etcdctl(store: KeyCommands, tmp_path: Path) -> None:
     pairs = {b"a/%c" % byte: bytes([byte]) * byte for byte in range(256)}
     store.fill(pairs | {b"a0": b"outside"})
     file = tmp_path / "a.jsonl"
@@ -94,13 +103,15 @@ def test_binary_keys_round_trip_through_a_file_a_pipe_and_etcdctl(store: Store, 
 
 
 def test_an_export_is_of_one_revision_or_says_that_it_failed(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: KeyCommands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.fill(numbered("k", 100))
     whole = store.run("export", "")[0]
+    # A key changes between the pages, and the export still has its old value.
     before_calls(monkeypatch, lambda request: request.revision and store.client.put("k0099", "later"))
     assert store.run("export", "")[0] == whole
 
+    # A compaction between the pages fails the export, which keeps the older file.
     before_calls(
         monkeypatch, lambda request: request.revision and store.client.compact(store.client.put("x", "").revision)
     )
@@ -109,13 +120,15 @@ def test_an_export_is_of_one_revision_or_says_that_it_failed(
     file.write_text("older")
     assert "compacted" in store.run("export", "", file, "--overwrite", code=1)[1]
     assert [path.read_text() for path in file.parent.iterdir()] == ["older"]
+    # On stdout, the first page is out already. A last line marks the failure, so that an import refuses the file.
     part, error = store.run("export", "", code=1)
     assert "incomplete after 8 keys" in error
     assert "line 9: the export that wrote this file failed" in store.run("import", stdin=part, code=1)[1]
 
 
-def test_a_dry_run_counts_what_the_import_then_does(store: Store) -> None:
+def test_a_dry_run_counts_what_the_import_then_does(store: KeyCommands) -> None:
     store.fill({b"same": b"1", b"other": b"old", b"extra": b""})
+    # A key may appear twice with the same value.
     file = lines({b"same": b"1", b"other": b"new", b"new": b"1"}) + lines({b"new": b"1"})
     revision = store.revision()
     assert store.run("import", "--dry-run", stdin=file)[0] == b"dry run: would be 1 created, 1 changed, 1 unchanged\n"
@@ -125,13 +138,16 @@ def test_a_dry_run_counts_what_the_import_then_does(store: Store) -> None:
     revision = store.revision()
     assert json.loads(store.run("import", "-o", "json", stdin=file)[0])["unchanged"] == 3
     assert store.revision() == revision
+    # --prefix selects "same", and --to replaces its "sa".
     store.run("import", "--prefix", "sa", "--to", "copy/na", stdin=file)
     assert store.content("copy/") == {b"copy/name": b"1"}
+    # Empty input is a usage error, unless "-" asks for stdin explicitly.
     store.run("import", code=2)
     assert store.run("import", "-")[1] == "Warning: the input is empty\n"
 
 
-def test_skip_existing_keeps_a_key_that_appears_meanwhile(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skip_existing_keeps_a_key_that_appears_meanwhile(store: KeyCommands, monkeypatch: pytest.MonkeyPatch) -> None:
+    """a exists from the start, and b appears between the command's read and its write. Both are kept."""
     store.fill({b"a": b"theirs"})
     before_calls(monkeypatch, lambda request: is_write(request) and store.client.put("b", "theirs"))
     out, _ = store.run("import", "--skip-existing", stdin=lines(dict.fromkeys([b"a", b"b", b"c"], b"ours")))
@@ -139,7 +155,7 @@ def test_skip_existing_keeps_a_key_that_appears_meanwhile(store: Store, monkeypa
     assert store.content() == {b"a": b"theirs", b"b": b"theirs", b"c": b"ours"}
 
 
-def test_keys_with_leases_are_imported_only_on_request(store: Store) -> None:
+def test_keys_with_leases_are_imported_only_on_request(store: KeyCommands) -> None:
     store.client.put("lock", "held", ttl=600)
     ours, error = store.run("export", "")
     assert "1 with a lease" in error
@@ -151,8 +167,9 @@ def test_keys_with_leases_are_imported_only_on_request(store: Store) -> None:
         assert store.client.get("lock").lease == 0
 
 
-def test_a_bad_last_line_is_named_before_anything_is_written(store: Store) -> None:
-    good, revision = lines(numbered("k", 200)), store.revision()
+def test_a_bad_last_line_is_named_before_anything_is_written(store: KeyCommands) -> None:
+    good = lines(numbered("k", 200))
+    revision = store.revision()
     for bad, problem in (
         (b"{oops}", "not valid JSON"),
         (lines({b"k0007": b"x"}), "also on line 8"),
@@ -165,7 +182,7 @@ def test_a_bad_last_line_is_named_before_anything_is_written(store: Store) -> No
     assert store.revision() == revision
 
 
-def test_the_largest_values_are_imported(store: Store) -> None:
+def test_the_largest_values_are_imported(store: KeyCommands) -> None:
     # A put adds 7 bytes to a value under a one-byte key, and etcd adds a header of its own.
     size = REQUEST_BYTES_MAX - (7 if store.cluster.kind == "raftkv" else 30)
     pairs = dict.fromkeys([b"a", b"b", b"c"], b"x" * size)
@@ -173,7 +190,9 @@ def test_the_largest_values_are_imported(store: Store) -> None:
     assert store.content() == pairs
 
 
-def test_an_import_that_stops_half_way_says_so_and_can_be_repeated(store: Store) -> None:
+def test_an_import_that_stops_half_way_says_so_and_can_be_repeated(store: KeyCommands) -> None:
+    """Every transaction after the first fails. Exit code 3 says that a part is written."""
+
     def fail_later(request: Any) -> None:
         if is_write(request) and store.content():
             raise Unavailable("no quorum")
@@ -193,10 +212,12 @@ def test_an_import_that_stops_half_way_says_so_and_can_be_repeated(store: Store)
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_user_with_rights_to_one_prefix(kind: str, tmp_path: Path) -> None:
+    """An import writes nothing if any key is outside the user's rights. `ls` needs a folder that the user may read."""
     with cluster_with_auth(kind, tmp_path, 1) as cluster, Client(cluster.endpoints, timeout=30, **ROOT) as root:
         add_user(cluster, "web", "shop/")
         root.auth.grant_permission("web", "read", "stock/", prefix=True)
-        store, pairs = Store(cluster, root, RAFTKV_USER="web", RAFTKV_PASSWORD=PASSWORD), numbered("shop/", 150)
+        store = KeyCommands(cluster, root, RAFTKV_USER="web", RAFTKV_PASSWORD=PASSWORD)
+        pairs = numbered("shop/", 150)
         for key in (b"stock/read-only", b"unreadable"):
             error = store.run("import", stdin=lines(pairs | {key: b""}), code=1)[1]
             assert f"line 151: key '{key.decode()}'" in error
@@ -206,13 +227,14 @@ def test_a_user_with_rights_to_one_prefix(kind: str, tmp_path: Path) -> None:
         assert "name a folder" in store.run("ls", code=1)[1]
 
 
-def test_ls_lists_one_level_without_fetching_what_is_below(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ls_lists_one_level_without_fetching_what_is_below(store: KeyCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     odd = [b"/root", b"app", b"app/a", b"app/big0", b"app/z/1", b"app/\xff/\xff", b"apple"]
     store.fill(numbered("app/big/", 500) | dict.fromkeys(odd, b""))
     assert store.run("ls")[0] == b"/\napp\napp/\napple\n"
     assert store.run("ls", "apple")[0] == b"apple\n"
     assert store.run("ls", "nothing") == (b"", "there are no keys in 'nothing'\n")
     assert store.run("ls", "-r")[0].split() == sorted(store.content())
+    # These are the first and the last of five entries. A name that is not UTF-8 is given in base64.
     assert store.run("ls", "app/", "-o", "json")[0].split()[::4] == [
         b'{"key":"app/a"}',
         b'{"folder_base64":"YXBwL/8v"}',
@@ -220,10 +242,11 @@ def test_ls_lists_one_level_without_fetching_what_is_below(store: Store, monkeyp
     requests: list[object] = []
     before_calls(monkeypatch, requests.append)
     assert store.run("ls", "app")[0] == b"app/a\napp/big/\napp/big0\napp/z/\napp/\xff/\n"
+    # The first page ends inside app/big/, and the second begins after its 500 keys.
     assert len(requests) == 2
 
 
-def test_a_terminal_gets_escaped_names_and_progress(store: Store, tmp_path: Path) -> None:
+def test_a_terminal_gets_escaped_names_and_progress(store: KeyCommands, tmp_path: Path) -> None:
     store.fill({b"\x1b[2J\n\xff" + "é\u009b".encode(): b""})
     assert run_on_terminal("ls", **store.variables) == "\\x1b[2J\\x0a\\xffé\\xc2\\x9b\n"
     store.fill({"j/\u009b2J\u202e".encode(): b""})

@@ -1,4 +1,9 @@
-"""`raftkv get` when the node that it reaches first cannot answer."""
+"""`raftkv get` when the node that it reaches first cannot answer.
+
+The nodes are real, and proxies stand in front of them. `AnswerLost` passes the request on, and then closes the
+connection or stays silent. `Overheard` only notes the request. Both set the event `happened`. A `Gate` forwards nothing
+until that event, which forces the command to try the bad endpoint first.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,8 @@ def endpoint() -> Iterator[str]:
 def test_get_passes_over_a_dead_node_and_a_frozen_one(endpoint: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         endpoints = f"127.0.0.1:{own_port()},127.0.0.1:{frozen.getsockname()[1]},{endpoint}"
-        done = run_raftkv(*GET, "--endpoints", endpoints)  # a new process, which has not loaded grpc yet
+        # This runs in a new process, which has not loaded grpc yet.
+        done = run_raftkv(*GET, "--endpoints", endpoints)
     assert (done.returncode, done.stdout, done.stderr) == FOUND
 
 
@@ -50,6 +56,7 @@ def test_get_of_a_range_leaves_a_node_that_freezes_before_the_others_have_connec
 
 @pytest.mark.skipif(sys.platform != "linux", reason="who dials is found in /proc")
 async def test_get_leaves_a_node_without_a_leader() -> None:
+    """The first node is cut off from its peers, so it takes the request and cannot serve it."""
     async with proxied_cluster("raftkv", 3) as (cluster, proxies):
         async with AsyncClient(cluster.endpoints, timeout=60) as client:
             await client.put("wanted", "found")

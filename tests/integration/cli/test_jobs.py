@@ -1,4 +1,8 @@
-"""`raftkv jobs`, with jobs that run in this process."""
+"""`raftkv jobs`, with jobs that run in this process, on real nodes.
+
+`blocking_client` puts its keys under the prefix `raftkv_namespace`, which is unique to the test. The commands have no
+such prefix, so the client's "job" is their `name`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,8 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
-NEVER = {"every": 4e9, "ttl": 60}  # the next time is in 2096
+# The next time is in 2096, so the job runs only on request.
+NEVER = {"every": 4e9, "ttl": 60}
 NASTY = "\x1b[2J\x9b1m\nother: ok"
 
 
@@ -28,6 +33,8 @@ def name(raftkv_namespace):
 
 @pytest.fixture
 def jobs(endpoints):
+    """A function that runs `raftkv jobs WORDS`, asserts the exit code, and returns the parsed JSON or all output."""
+
     def run(*words, code=0):
         ended, out, error = ask_raftkv(",".join(endpoints), "jobs", *words)
         assert ended == code, out + error
@@ -37,6 +44,8 @@ def jobs(endpoints):
 
 
 def test_the_life_of_a_job(blocking_client, jobs, name, raftkv_namespace):
+    """The commands before the job exists, while it runs, and after its process has left."""
+    # The first run fails, and the second one succeeds.
     errors = [None, ValueError("no disk")]
 
     def work(_):
@@ -50,6 +59,7 @@ def test_the_life_of_a_job(blocking_client, jobs, name, raftkv_namespace):
     assert jobs("list", name, "-o", "json") == {"jobs": []}
 
     def outcomes():
+        """Return the outcomes of the job's runs, newest first."""
         return [run["outcome"] for run in jobs("show", name, "-o", "json")["history"]]
 
     with ScheduledTask(blocking_client, "job", work, owner="web-1", **NEVER):
@@ -59,6 +69,7 @@ def test_the_life_of_a_job(blocking_client, jobs, name, raftkv_namespace):
         assert jobs("list", raftkv_namespace).splitlines()[1].split()[:6] == [
             name, "every", "4000000000", "s", "paused", "web-1"
         ]  # fmt: skip
+        # A requested run happens even while the job is paused.
         assert jobs("run", name) == f"{name}: a run is requested\n"
         until(lambda: outcomes() == ["failed"])
         failure = {"name": name, "attention": "the last run failed: ValueError: no disk"}
@@ -68,7 +79,8 @@ def test_the_life_of_a_job(blocking_client, jobs, name, raftkv_namespace):
             assert "ValueError: no disk" in jobs("show", name, "-o", form)
             assert "ValueError: no disk" in jobs("list", name, "-o", form)
         job = jobs("resume", name, "-o", "json")
-        assert (job["paused"], job["next_time"]) == (False, "2096-10-02T07:06:40+00:00")
+        assert job["paused"] is False
+        assert job["next_time"] == "2096-10-02T07:06:40+00:00"
         jobs("run", name)
         until(lambda: outcomes() == ["succeeded", "failed"])
         assert jobs("check", name, name + "2", code=1) == f"{name}2: there is no such job\n{name}: ok\n"
@@ -82,6 +94,8 @@ def test_the_life_of_a_job(blocking_client, jobs, name, raftkv_namespace):
 
 @pytest.fixture
 def nasty_name(blocking_client, name):
+    """The name of a failed job without a schedule, which has `NASTY` in its name, its owner and its error."""
+
     def fail(_):
         raise ValueError(NASTY)
 
@@ -97,6 +111,7 @@ def test_names_and_errors_stay_text(jobs, name, nasty_name):
         for words, code in ((("list", name), 0), (("show", nasty_name), 0), (("check", nasty_name), 1)):
             shown = jobs(*words, "-o", form, code=code)
             assert "x1b[2J" in shown
+            # Control characters are escaped, and the line break in `NASTY` cannot forge a line about another job.
             assert all(line.isprintable() and not line.startswith("other") for line in shown.split("\n"))
     assert "has no schedule" in jobs("pause", nasty_name, code=1)
     assert "name_base64" in jobs("show", nasty_name, "-o", "json")
@@ -114,9 +129,11 @@ def test_a_terminal_gets_no_control_characters(endpoints, name, nasty_name):
 @pytest.mark.full
 @pytest.mark.parametrize("kind", ["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
 def test_a_user_with_one_prefix(kind, tmp_path):
+    """A user who may read and write only app/ can use every command for a job there, but cannot check all jobs."""
     with cluster_with_auth(kind, tmp_path, 1) as cluster:
         add_user(cluster, "app", "app/")
-        login, ran = ROOT | {"user": "app"}, threading.Event()
+        login = ROOT | {"user": "app"}
+        ran = threading.Event()
 
         def jobs(line, code=0):
             variables = {"RAFTKV_USER": "app", "RAFTKV_PASSWORD": login["password"], "RAFTKV_TIMEOUT": "30s"}

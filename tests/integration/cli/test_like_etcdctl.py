@@ -1,6 +1,7 @@
 """`raftkv` and etcdctl print the same for the same arguments.
 
-Each test runs both tools against a raftkv cluster, and again against a real etcd.
+Each test runs both tools against one real node of raftkv, and again against one of etcd. `ours` and `theirs` run the
+two tools, and return the exit code, stdout and stderr. Two spaces in a row, or a trailing one, give an empty argument.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ def of_one_state(endpoint: str, *arguments: str) -> tuple[tuple[int, bytes, byte
 
 @pytest.fixture(scope="module")
 def filled(endpoint: str) -> str:
+    """The endpoint, after some keys were written. The first write, of a=1, has revision 2."""
     for key, value in [
         ("a", "1"),
         ("a", "2"),
@@ -131,7 +133,9 @@ def compare_reads(filled: str, words: str, form: str) -> None:
         out = NEWER.sub(b"", out)
     if (words, form) == ("alarm list", "fields") and expected[0] == 2:
         # etcdctl 3.4 trips over an answer without a header, such as etcd's own.
-        assert (code, error, b"panic" in expected[2]) == (0, b"", True)
+        assert code == 0
+        assert error == b""
+        assert b"panic" in expected[2]
     else:
         assert (code, out, error) == expected
 
@@ -216,10 +220,12 @@ def test_refusals_carry_the_same_words(filled: str, words: str) -> None:
     arguments = words.split(" ")
     code, out, error = ours(filled, *arguments)
     their_code, their_out, their_error = theirs(filled, *arguments)
-    assert (code, out) == (1, b"")
+    assert code == 1
+    assert out == b""
     assert their_code == 1
     assert their_out == b""
-    assert error.startswith(their_error)  # ours adds which endpoint said so
+    # Our message adds which endpoint said so.
+    assert error.startswith(their_error)
 
 
 def test_compaction(endpoint: str) -> None:
@@ -234,8 +240,10 @@ def test_compaction(endpoint: str) -> None:
 
 
 def test_a_snapshot_is_one_that_etcdctl_accepts(filled: str, tmp_path: Path) -> None:
+    """etcdctl's test of a saved snapshot is its size: whole blocks of 512 bytes, and a SHA-256 of 32 bytes."""
     code, out, _ = ours(filled, "snapshot", "save", str(tmp_path / "snap"))
-    assert (code, out) == (0, f"Snapshot saved at {tmp_path / 'snap'}\n".encode())
+    assert code == 0
+    assert out == f"Snapshot saved at {tmp_path / 'snap'}\n".encode()
     assert (tmp_path / "snap").stat().st_size % 512 == 32
     assert not list(tmp_path.glob("*.part"))
 
@@ -259,6 +267,8 @@ def test_leases_are_shown_the_same(endpoint: str, forms: list[str]) -> None:
 
 
 def compare_leases(endpoint: str, form: str) -> None:
+    """Each tool takes one lease from its grant to its end, on a node without other leases."""
+
     def story(tool: Callable[..., tuple[int, bytes, bytes]]) -> list[tuple[int, bytes, bytes]]:
         for line in theirs(endpoint, "lease", "list")[1].splitlines()[1:]:
             theirs(endpoint, "lease", "revoke", line.decode())
@@ -278,7 +288,8 @@ def compare_leases(endpoint: str, form: str) -> None:
         answers += [tool(endpoint, "-w", form, "lease", *words) for words in further]
         return answers
 
-    first, second = story(ours), story(theirs)
+    first = story(ours)
+    second = story(theirs)
     assert [alike(each) for each in first] == [alike(each) for each in second]
 
 
@@ -303,6 +314,7 @@ def output_of(tool: Sequence[str], endpoint: str, *arguments: str, lines: int) -
 @pytest.mark.parametrize("form", ["simple", "json", "fields"])
 @pytest.mark.parametrize("options", ["", "--prev-kv", "--hex --prev-kv"])
 def test_watches_are_shown_the_same(endpoint: str, form: str, options: str) -> None:
+    """Both tools replay five events: four puts and a delete. Our watch ends with 130 at Ctrl-C."""
     first = b""
     for value in ("1", "<2> & é", ""):
         first = first or theirs(endpoint, "put", "seen/a", value, "-w", "json")[1]
@@ -310,7 +322,10 @@ def test_watches_are_shown_the_same(endpoint: str, form: str, options: str) -> N
     theirs(endpoint, "del", "seen/a")
     begin = str(json.loads(first)["header"]["revision"])
     words = ["watch", "seen/", "--prefix", "--rev", begin, "-w", form, *options.split()]
-    before = 4 if options else 0  # the events that have a previous value
+    # With --prev-kv, all events but the first also show a previous value.
+    before = 4 if options else 0
+    # JSON has one line for all events. "simple" has 3 lines per event and 2 per previous value. "fields" has a header
+    # of 4 lines, 7 lines per event, and 6 per previous value.
     count = {"json": 1, "simple": 5 * 3 + 2 * before, "fields": 4 + 5 * 7 + 6 * before}[form]
     mine = output_of(RAFTKV, endpoint, *words, lines=count)
     assert mine[1] == output_of(["etcdctl"], endpoint, *words, lines=count)[1]
@@ -321,6 +336,7 @@ def test_watches_are_shown_the_same(endpoint: str, form: str, options: str) -> N
 @pytest.mark.parametrize("words", ["lock held", "elect led me"])
 def test_locks_and_elections_are_shown_the_same(endpoint: str, form: str, words: str) -> None:
     tools = (RAFTKV, ["etcdctl"])
+    # Each format takes this many lines for the holder's key.
     count = {"simple": 2, "json": 1, "fields": 12}[form]
     answers = [output_of(tool, endpoint, *words.split(), "-w", form, lines=count) for tool in tools]
     assert alike(answers[0]) == alike(answers[1])
@@ -340,6 +356,7 @@ def test_commands_of_watches_are_run_the_same(endpoint: str, form: str, tmp_path
     script = 'env | grep ETCD_WATCH | sort; read x; echo "$x."; case "$ETCD_WATCH_VALUE" in *fail*) exit 7; esac'
     words = ["watch", "run/", "--prefix", "--rev", begin, "-w", form, "--", "sh", "-c", script]
     code, out, error = ask(RAFTKV, endpoint, *words)
+    # The command has run for five puts and the delete, but not for "never".
     assert out.count(b"ETCD_WATCH_REVISION=") == 6
     assert (code, out) == theirs(endpoint, *words)[:2]
     assert error.startswith(b'Error: sh failed with exit code 7 for PUT of "run/k \xc3\xa9" in revision ')

@@ -1,4 +1,7 @@
-"""`raftkv locks`, with contenders that run in this process."""
+"""`raftkv locks`, with contenders that run in this process, on real nodes.
+
+`blocking_client` puts its keys under the prefix `raftkv_namespace`, which the commands must be given.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def locks(endpoints):
+    """A function that runs `raftkv locks WORDS`, and returns the parsed list for JSON, or else all output."""
+
     def run(*words):
         code, out, error = ask_raftkv(",".join(endpoints), "locks", *words)
         assert code == 0, error
@@ -26,7 +31,10 @@ def locks(endpoints):
 
 @pytest.fixture
 def join(blocking_client):
-    """Puts a lock of the asyncio client into its queue, until the test ends."""
+    """A function that makes a lock for an owner, and returns once that is in its queue.
+
+    It stays until the test ends.
+    """
     tasks = []
 
     async def hold(lock):
@@ -50,10 +58,17 @@ def join(blocking_client):
 
 
 def test_holders_and_waiters_follow_the_rules_of_each_recipe(blocking_client, join, locks, raftkv_namespace):
-    client, there = blocking_client.async_client, raftkv_namespace
+    """A lock has one holder, a semaphore of 2 has two, and a read-write lock has the readers before the first writer.
+
+    As in etcd, the keys of the lock a/b lie in the queue of the lock a, which therefore waits behind a/b.
+    """
+    client = blocking_client.async_client
+    there = raftkv_namespace
     assert locks(there) == "no lock with this prefix is held\n"
-    pool, shared = recipes.Semaphore(client, "pool", 2, ttl=60), recipes.ReadWriteLock(client, "rw", ttl=60)
-    readers = [f"r{number}" for number in range(22)]  # more than the dashboard lists
+    pool = recipes.Semaphore(client, "pool", 2, ttl=60)
+    shared = recipes.ReadWriteLock(client, "rw", ttl=60)
+    # These are more readers than the dashboard lists.
+    readers = [f"r{number}" for number in range(22)]
     for owner in ("first", "second\n\x1b[2J"):
         join(lambda owner: client.lock("deploy", 60, owner=owner), owner)
     for owner in ("s1", "s2", "s3"):
@@ -69,22 +84,27 @@ def test_holders_and_waiters_follow_the_rules_of_each_recipe(blocking_client, jo
     holders = {name: [each["owner"] for each in lock["queue"] if each["holds"]] for name, lock in found.items()}
     assert holders == {"a": [], "a/b": ["a/b"], "deploy": ["first"], "pool": ["s1", "s2"], "rw": readers}
     assert [(each["owner"], each["mode"]) for each in found["rw"]["queue"][-2:]] == [("w", "write"), ("late", "read")]
-    assert (found["pool"]["kind"], found["pool"]["limit"], found["a"]["behind"]) == ("semaphore", 2, f"{there}a/b")
+    assert found["pool"]["kind"] == "semaphore"
+    assert found["pool"]["limit"] == 2
+    assert found["a"]["behind"] == f"{there}a/b"
 
     first, _ = found["deploy"]["queue"]
     key = blocking_client.get(f"deploy/{first['lease']}")
-    assert (first["fence"], 0 < first["ttl"] <= 60) == (key.create_revision, True)
+    assert first["fence"] == key.create_revision
+    assert 0 < first["ttl"] <= 60
     assert [line.split()[:4] for line in locks(f"{there}dep").splitlines()[1:]] == [
         [f"{there}deploy", "lock", "holds", "first"],
         [f"{there}deploy", "lock", "waits", r"second\x0a\x1b[2J"],
     ]
     assert '"Owner" : "first"' in locks(f"{there}dep", "-o", "fields")
     assert "| semaphore of 2 |" in locks(f"{there}pool", "-o", "table")
-    for part in (f"deploy/{found['deploy']['queue'][1]['lease']}", "rw/.rwlock/w"):  # a waiter alone would seem to hold
+    # A prefix that selects only a waiter's key lists nothing, because that waiter would seem to hold the lock.
+    for part in (f"deploy/{found['deploy']['queue'][1]['lease']}", "rw/.rwlock/w"):
         assert locks(there + part, "-o", "json") == []
 
 
 def test_lock_list_takes_the_lock_named_list(endpoints, terminal, locks):
+    """`raftkv lock list` is probably a mistake. It takes that lock all the same, and points to `raftkv locks`."""
     holder = terminal.start("lock", "list", "--endpoints", ",".join(endpoints))
     assert holder.stdout.readline().startswith("list/")
     assert "`raftkv locks --endpoints " in holder.stderr.readline()
@@ -94,10 +114,12 @@ def test_lock_list_takes_the_lock_named_list(endpoints, terminal, locks):
 
 
 def test_a_wait_longer_than_timeout_names_the_option_wait(endpoints, terminal, blocking_client, raftkv_namespace):
+    """--timeout does not limit the wait for a lock. The waiter says so, and runs its command once the lock is free."""
     with blocking_client.lock("report"):
         name = f"{raftkv_namespace}report"
         waiter = terminal.start(
             "lock", name, "--endpoints", ",".join(endpoints), "--timeout", "2s", "--", "echo", "ran"
         )
         assert "use --wait to limit the wait" in waiter.stderr.readline()
-    assert (waiter.stdout.read(), waiter.wait(60)) == ("ran\n", 0)
+    assert waiter.stdout.read() == "ran\n"
+    assert waiter.wait(60) == 0

@@ -1,4 +1,9 @@
-"""`raftkv` in scripts: unset variables, empty pipes, backups that go elsewhere than into a file, writes in doubt."""
+"""`raftkv` in scripts: unset variables, empty pipes, backups that go elsewhere than into a file, writes in doubt.
+
+The commands run against one real node. They exit with 1 for a failure, with 2 for bad usage, and with 3 if a write may
+or may not have taken effect. `AnswerLost` is a proxy that lets nothing come back once certain bytes have passed to the
+node, and then sets its event `happened`.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ def client(endpoint: str) -> Iterator[Client]:
 
 
 def run(endpoint: str, *words: str, **how: Any) -> tuple[int, bytes, str]:
+    """Run a command in a new process, with an empty stdin by default. Return its exit code, stdout and stderr."""
     done = run_raftkv(*words, text=False, env=raftkv_environment(endpoint), **how)
     return done.returncode, done.stdout or b"", done.stderr.decode()
 
@@ -54,7 +60,8 @@ def run(endpoint: str, *words: str, **how: Any) -> tuple[int, bytes, str]:
 def test_a_value_that_was_not_given_overwrites_nothing(endpoint: str) -> None:
     assert run(endpoint, "put", "db", "precious") == (0, b"OK\n", "")
     code, out, error = run(endpoint, "put", "db")
-    assert (code, out) == (2, b"")
+    assert code == 2
+    assert out == b""
     assert "nothing was written. To write an empty value: raftkv put KEY ''" in error
     assert run(endpoint, "put", "db", input=b"")[0] == 2
     assert run(endpoint, "get", "db", "--raw") == (0, b"precious", "")
@@ -72,6 +79,7 @@ def test_a_value_that_was_not_given_overwrites_nothing(endpoint: str) -> None:
 def test_a_value_that_was_given_is_written(
     endpoint: str, client: Client, words: list[str], given: bytes, value: bytes
 ) -> None:
+    """`words` follow `put KEY`, and `given` is stdin. An empty value needs an explicit "" or "-"."""
     client.put("given", "before")
     assert run(endpoint, "put", "given", *words, input=given) == (0, b"OK\n", "")
     assert run(endpoint, "get", "given", "--raw") == (0, value, "")
@@ -79,12 +87,14 @@ def test_a_value_that_was_given_is_written(
 
 def test_an_empty_transaction_and_an_empty_member_are_refused(endpoint: str) -> None:
     code, out, error = run(endpoint, "txn")
-    assert (code, out) == (2, b"")
+    assert code == 2
+    assert out == b""
     assert "stdin is empty" in error
     assert run(endpoint, "txn", input=b"\n\n\n")[:2] == (0, b"SUCCESS\n")
     for words in ("member remove", "member promote", "member replace", "move-leader", "member add --peer 127.0.0.1:1"):
         code, _, error = ask_raftkv(endpoint, *words.split(), "")
-        assert (code, "must not be empty" in error) == (2, True), words
+        assert code == 2, words
+        assert "must not be empty" in error, words
 
 
 def test_key_commands_that_succeed_load_neither_grpc_nor_the_whole_sdk(endpoint: str) -> None:
@@ -105,7 +115,9 @@ assert run(["get", "light", "--rev", "1000000"]) == 1
 
 def test_raw_is_one_value_and_nothing_else(endpoint: str) -> None:
     code, out, error = run(endpoint, "get", "nope", "--raw")
-    assert (code, out, error) == (1, b"", "Error: there is no key 'nope'\n")
+    assert code == 1
+    assert out == b""
+    assert error == "Error: there is no key 'nope'\n"
     for more in (["--prefix"], ["--hex"], ["--keys-only"], ["-o", "json"], ["z"]):
         assert ask_raftkv(endpoint, "get", "a", "--raw", *more)[0] == 2, more
 
@@ -127,7 +139,8 @@ def test_a_person_is_asked_before_every_key_is_deleted(endpoint: str, client: Cl
         os.close(ours)
         assert run(endpoint, "get", "kept", "--count-only")[1] == left
     client.put("kept", "1")
-    assert run(endpoint, "del", "", "--prefix") == (0, b"1\n", "")  # a script is not asked
+    # A script, whose stdin is no terminal, is not asked.
+    assert run(endpoint, "del", "", "--prefix") == (0, b"1\n", "")
 
 
 # ---- backups ----
@@ -142,10 +155,12 @@ def filled(endpoint: str, client: Client) -> str:
 
 
 def test_a_backup_goes_where_its_name_leads(filled: str, tmp_path: Path) -> None:
+    """Each name leads to stdout. The backup goes into the pipe, or after what the file has, and no link is replaced."""
     (tmp_path / "link").symlink_to("/proc/self/fd/1" if sys.platform == "linux" else "/dev/fd/1")
     for number, name in enumerate(["-", "/dev/stdout", "/dev/fd/1", str(tmp_path / "link")]):
         code, piped, error = run(filled, "snapshot", "save", name)
-        assert (code, error) == (0, ""), name
+        assert code == 0, name
+        assert error == "", name
         (tmp_path / f"piped{number}").write_bytes(piped)
         with (tmp_path / f"file{number}").open("wb") as target:
             target.write(b"before")
@@ -188,7 +203,8 @@ def test_an_old_backup_is_only_replaced_when_asked(filled: str, tmp_path: Path) 
     file = tmp_path / "backup"
     file.write_text("old")
     code, _, error = run(filled, "snapshot", "save", str(file))
-    assert (code, error) == (1, f"Error: {file}: already exists and was not overwritten (--overwrite replaces it)\n")
+    assert code == 1
+    assert error == f"Error: {file}: already exists and was not overwritten (--overwrite replaces it)\n"
     assert file.read_text() == "old"
     assert run(filled, "snapshot", "save", str(file), "--overwrite")[0] == 0
     assert ask_raftkv(filled, "snapshot", "status", str(file))[0] == 0
@@ -201,7 +217,8 @@ def test_a_full_disk_says_so_and_leaves_nothing(filled: str, tmp_path: Path) -> 
 
     file = tmp_path / "backup"
     code, _, error = run(filled, "snapshot", "save", str(file), preexec_fn=limit)
-    assert (code, error) == (1, f"Error: {file}: File too large; nothing was saved\n")
+    assert code == 1
+    assert error == f"Error: {file}: File too large; nothing was saved\n"
     assert list(tmp_path.iterdir()) == []
     if Path("/dev/full").exists():
         assert "No space left on device" in run(filled, "snapshot", "save", "/dev/full")[2]
@@ -226,6 +243,7 @@ def test_an_interrupted_save_leaves_nothing(number: signal.Signals, tmp_path: Pa
 
 
 NUMBER = b"\x86\xa4\x3c"  # 987654 as protobuf writes it
+# Each command, and bytes by which the proxy recognizes its request.
 WRITES = {
     "put doubted 1": b"doubted",
     "del doubted": b"doubted",
@@ -244,13 +262,17 @@ def test_a_write_without_an_answer_has_exit_code_3(endpoint: str) -> None:
     def check(words: str, closed: bool, lost: AnswerLost) -> None:
         given = {"input": b"\nput doubted 1\n\n"} if words == "txn" else {}
         code, out, error = run(lost.endpoint, *words.split(), "--timeout", "8s", **given)
-        assert (lost.happened.is_set(), code, out) == (True, 3, b""), (words, closed, error)
+        assert lost.happened.is_set() is True, (words, closed, error)
+        assert code == 3, (words, closed, error)
+        assert out == b"", (words, closed, error)
         assert error.startswith("Error: the write was sent, but its outcome is unknown: "), (words, closed)
         assert error.count("\n") == 1, (words, closed)
 
-    cases, checks = list(itertools.product(WRITES, (True, False))), []
+    cases = list(itertools.product(WRITES, (True, False)))
+    checks = []
     with contextlib.ExitStack() as proxies, ThreadPoolExecutor(len(cases)) as threads:
-        for words, closed in cases:  # they start one at a time, so that none starves, and then wait together
+        # The commands start one at a time, so that none starves, and then wait together.
+        for words, closed in cases:
             lost = proxies.enter_context(AnswerLost(endpoint, WRITES[words], closed=closed))
             checks.append(threads.submit(check, words, closed, lost))
             until(lambda lost=lost: lost.happened.is_set() or checks[-1].done())
@@ -259,6 +281,7 @@ def test_a_write_without_an_answer_has_exit_code_3(endpoint: str) -> None:
 
 
 def test_what_was_not_sent_is_not_in_doubt(endpoint: str) -> None:
-    with AnswerLost(endpoint, b"", closed=True) as lost:  # not one byte comes back
+    # Not one byte comes back, so the connection is never ready for the request.
+    with AnswerLost(endpoint, b"", closed=True) as lost:
         code, _, error = run(lost.endpoint, "put", "a", "1", "--timeout", "1s")
         assert code == 1, error

@@ -1,4 +1,24 @@
-"""The cases of stopping a script's steps that do not fit into `test_stop_table.py`."""
+"""The cases of stopping a script's steps that do not fit into `test_stop_table.py`.
+
+raftkv forwards a signal to all processes of its command that are still in its session. Once the command has exited, the
+rest get SIGTERM, and SIGKILL after the grace period. Only then is the lock released. raftkv exits with the command's
+code, which is 143 for SIGTERM, or with 125 if the lock was lost.
+
+`shell.start(script)` runs a script under a real `raftkv lock`, or another `runner`, with a grace period of 10 min. In
+it, `./step NAME` records each signal, and runs until `shell.end(NAME)`. The default NAME is "step". raftkv's output
+goes to a step "neighbour", which is not part of the command. The other methods of `shell` are:
+
+    pid(NAME)          waits until the step runs
+    stop(HOW)          sends raftkv a signal, or with "loss" revokes the lease of its lock
+    signals(NAME)      the signals that the step has received so far
+    fate(NAME)         "runs", "cleaned up" if the step was allowed to end, or "killed" by raftkv
+    keeps_waiting()    pauses briefly, and returns whether raftkv has still not exited
+    locks()            which of the locks "outer" and "inner" (`$INNER`) are held
+    read(FILE)         waits for a file and returns it; `peek` returns "" instead of waiting
+
+The file "code" has raftkv's exit code, "runner" its pid, and "NAME.signals" and "NAME.senders" a step's signals and the
+pids that sent them.
+"""
 
 from __future__ import annotations
 
@@ -27,16 +47,21 @@ WITHOUT_PROC = ("unshare", "--map-root-user", "--mount", "sh", "-c", 'mount -t t
 
 
 def run_raftkv_after(shell, statement):
+    """Make `./raftkv` run this Python code first, which patches the product."""
     shell.write_program("raftkv", sys.executable, "-c", f"{statement}; from raftkv.launcher import main; main()")
 
 
 def check_that_one_sigterm_stops_the_step_in_good_order(shell, code="143"):
+    """Send SIGTERM to raftkv. Assert that the step gets it once, and that raftkv waits for the step's cleanup."""
     shell.pid()
     shell.stop("SIGTERM")
     shell.read("step.signals")
     assert shell.keeps_waiting()
     shell.end()
-    assert (shell.read("code"), shell.signals(), shell.fate(), shell.locks()) == (code, ["SIGTERM"], "cleaned up", [])
+    assert shell.read("code") == code
+    assert shell.signals() == ["SIGTERM"]
+    assert shell.fate() == "cleaned up"
+    assert shell.locks() == []
     assert not shell.signals("neighbour")
 
 
@@ -69,15 +94,19 @@ def test_the_other_processes_of_the_users_shell_are_left_alone(shell):
 
 @ANYWHERE
 def test_a_watch_leaves_the_daemon_of_an_earlier_command_alone(shell, in_terminal):
+    """The first event starts a daemon. The signal arrives during the second event's command, and spares the daemon."""
+    # Without the file `runner`, the script runs again for the next event instead of exiting.
     script = "if test -e daemon.pid; then (./step &); sleep 600; else rm runner; ./step daemon & fi"
     shell.start(script, in_terminal, runner="watch")
     shell.pid("daemon")
     shell.client.put(shell.name, "")
     check_that_one_sigterm_stops_the_step_in_good_order(shell)
-    assert (shell.signals("daemon"), shell.fate("daemon")) == ([], "runs")
+    assert shell.signals("daemon") == []
+    assert shell.fate("daemon") == "runs"
 
 
 def test_orphans_leave_no_zombies_and_do_not_change_the_exit_code(shell):
+    """raftkv adopts 50 failing orphans, and reaps them until the script is its only child."""
     shell.start("for i in $(seq 50); do (false &); done; ./step; (false &); exit 7", in_terminal=False)
     shell.pid()
     until(lambda: [each.pid for each in shell.runner().children()] == [shell.pid("script")])
@@ -87,6 +116,7 @@ def test_orphans_leave_no_zombies_and_do_not_change_the_exit_code(shell):
 
 @pytest.mark.system
 def test_cron_reaps_orphans_as_the_first_process_of_a_container(shell):
+    """raftkv has the pid 1. The script starts its step only when none of its 50 orphans is a zombie."""
     shell.write_program("raftkv", "unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc", *RAFTKV)
     zombies = "cat /proc/[0-9]*/stat | grep -c ') Z '"
     wait = f"until test $({zombies}) = 0; do sleep 0.02; done"
@@ -99,6 +129,7 @@ def test_cron_reaps_orphans_as_the_first_process_of_a_container(shell):
 @ANYWHERE
 @pytest.mark.parametrize("prefix", ["", INNER_LOCK], ids=["plain", "nested"])
 def test_a_system_without_subreapers_finds_an_orphan_by_its_guard(shell, in_terminal, prefix):
+    """raftkv cannot adopt orphans, as on macOS. It recognizes the step by RAFTKV_GUARD in its environment."""
     run_raftkv_after(shell, "from raftkv.cli.common import orphans; orphans._PR_SET_CHILD_SUBREAPER = -1")
     shell.start(f"{prefix} sh -c '(./step &); sleep 600'", in_terminal)
     check_that_one_sigterm_stops_the_step_in_good_order(shell)
@@ -107,6 +138,7 @@ def test_a_system_without_subreapers_finds_an_orphan_by_its_guard(shell, in_term
 @pytest.mark.system
 @ANYWHERE
 def test_without_proc_the_command_or_its_group_gets_the_signal(shell, in_terminal):
+    """raftkv cannot list processes. It signals the command's group, or in a terminal only the command itself."""
     shell.write_program("raftkv", *WITHOUT_PROC, *RAFTKV)
     shell.start("exec ./step" if in_terminal else "./step", in_terminal)
     check_that_one_sigterm_stops_the_step_in_good_order(shell)
@@ -130,12 +162,14 @@ def test_without_proc_the_command_is_killed_after_a_loss(shell, in_terminal):
 
 @ANYWHERE
 def test_a_forwarded_signal_sets_the_command_no_deadline(shell, in_terminal):
+    """The script waits for its step far longer than the grace period, which begins only at the script's exit."""
     shell.start("trap 'exit 0' TERM; ./step", in_terminal, grace="10ms")
     check_that_one_sigterm_stops_the_step_in_good_order(shell, code="0")
 
 
 @ANYWHERE
 def test_what_a_step_starts_for_its_cleanup_is_not_interrupted(shell, in_terminal):
+    """A subshell's trap starts the step "cleanup", and then the script exits with 7. That step gets no signal."""
     wait = "until test -e cleanup.pid; do sleep 0.02; done; exit 7"
     shell.start(f"trap '{wait}' TERM; (trap './step cleanup' TERM; ./step & wait) & wait", in_terminal)
     shell.pid()
@@ -144,13 +178,16 @@ def test_what_a_step_starts_for_its_cleanup_is_not_interrupted(shell, in_termina
     shell.end()
     assert shell.keeps_waiting()
     shell.end("cleanup")
-    assert (shell.read("code"), shell.signals("cleanup"), shell.fate("cleanup")) == ("7", [], "cleaned up")
+    assert shell.read("code") == "7"
+    assert shell.signals("cleanup") == []
+    assert shell.fate("cleanup") == "cleaned up"
 
 
 @pytest.mark.full
 @ANYWHERE
 @pytest.mark.parametrize("prefix", ["", "exec"])
 def test_a_step_under_timeout_gets_only_a_second_signal_from_raftkv_itself(shell, in_terminal, prefix):
+    """`timeout` forwards the first signal, so raftkv leaves the step to it. raftkv sends a second one itself."""
     shell.start(f"{prefix} timeout 1h ./step", in_terminal)
     timeout = psutil.Process(shell.pid()).ppid()
     shell.stop("SIGTERM")
@@ -172,6 +209,7 @@ asyncio.subprocess.Process.wait = wait_and_signal"""
 
 @pytest.mark.parametrize("runner", ["lock", pytest.param("cron", marks=pytest.mark.full)])
 def test_a_signal_counts_if_it_arrives_together_with_the_commands_exit(shell, runner):
+    """raftkv gets SIGHUP just after it has seen the command's exit. It must stop the step, and not leave a daemon."""
     run_raftkv_after(shell, SIGNAL_WITH_THE_EXIT)
     shell.start("./step & until test -s step.pid; do sleep 0.02; done; exit 129", True, grace="10ms", runner=runner)
     shell.read("code")
@@ -190,6 +228,7 @@ threading.Thread.start = start_unless_the_step_runs"""
 @pytest.mark.full
 @pytest.mark.parametrize(("stop", "code"), [("SIGTERM", "143"), ("loss", "125")])
 def test_a_command_that_has_used_up_the_limit_on_processes_is_stopped(shell, stop, code):
+    """raftkv can start no thread once the step runs, and must stop the command without one."""
     run_raftkv_after(shell, NO_MORE_THREADS)
     shell.start("./step", in_terminal=False)
     shell.pid()
@@ -199,6 +238,7 @@ def test_a_command_that_has_used_up_the_limit_on_processes_is_stopped(shell, sto
     assert shell.read("code") == code
 
 
+# raftkv's search for processes creates the file `searched`, and returns its outdated result only once the step runs.
 SLOW_FIRST_SEARCH = """
 import pathlib, time
 from raftkv.cli.common.descendants import Descendants
@@ -221,12 +261,17 @@ def test_a_step_that_starts_while_raftkv_looks_for_processes_gets_the_signal(she
     shell.stop("SIGTERM")
     shell.read("step.signals")
     shell.end()
-    assert (shell.read("code"), shell.fate()) == ("143", "cleaned up")
+    assert shell.read("code") == "143"
+    assert shell.fate() == "cleaned up"
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("runner", ["lock", "cron"])
 def test_the_lease_is_renewed_while_raftkv_looks_for_processes(shell, runner):
+    """The search never ends, because the default step never starts.
+
+    The lease's remaining time must still rise twice.
+    """
     run_raftkv_after(shell, SLOW_FIRST_SEARCH)
     shell.start("./step other", in_terminal=False, runner=runner, ttl="6s")
     shell.pid("other")
@@ -239,12 +284,17 @@ def test_the_lease_is_renewed_while_raftkv_looks_for_processes(shell, runner):
         while (remaining_s := shell.client.lease_info(lease).remaining_s) <= previous_s:
             previous_s = remaining_s
             time.sleep(0.05)
-    assert (shell.locks(), shell.signals("other")) == (["outer"], [])
+    assert shell.locks() == ["outer"]
+    assert shell.signals("other") == []
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("stop", ["SIGINT", "SIGHUP"])
 def test_the_terminals_signal_does_not_reach_a_cleanup_under_timeout(shell, stop):
+    """The terminal signals the script directly, whose trap starts a step.
+
+    raftkv finds that step late, and spares it.
+    """
     late_search = SLOW_FIRST_SEARCH.replace("return found", "return find(self)")
     run_raftkv_after(shell, late_search)
     shell.start("trap 'timeout 1h ./step; exit 7' INT HUP; ./step other", in_terminal=True)
@@ -255,16 +305,20 @@ def test_the_terminals_signal_does_not_reach_a_cleanup_under_timeout(shell, stop
     shell.pid()
     assert shell.keeps_waiting()
     shell.end()
-    assert (shell.read("code"), shell.signals(), shell.fate()) == ("7", [], "cleaned up")
+    assert shell.read("code") == "7"
+    assert shell.signals() == []
+    assert shell.fate() == "cleaned up"
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", ["", "--foreground", "-k 1h --fore"])
 def test_a_step_gets_the_signal_from_raftkv_if_timeout_would_not_forward_it(shell, options):
+    """`timeout` does not signal its group with --foreground, or once its time is up. raftkv must then be a sender."""
     shell.start(f"exec timeout {options} 1h sh -c 'trap : TERM; ./step; exit'", in_terminal=False)
     shell.pid()
     if not options:
-        os.kill(shell.pid("script"), signal.SIGALRM)  # its time is up
+        # SIGALRM tells `timeout` that its time is up.
+        os.kill(shell.pid("script"), signal.SIGALRM)
         shell.read("step.signals")
     shell.stop("SIGTERM")
     until(lambda: shell.peek("runner") in shell.peek("step.senders").split())
@@ -280,12 +334,14 @@ def test_closing_the_terminal_sends_one_sighup(shell, line, prefix):
     shell.read("step.signals")
     shell.end()
     until(lambda: not shell.locks())
-    assert (shell.signals(), shell.fate()) == (["SIGHUP"], "cleaned up")
+    assert shell.signals() == ["SIGHUP"]
+    assert shell.fate() == "cleaned up"
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("helper", ["setsid tee log", "trap '' INT TERM; tee log"])
 def test_a_helper_can_be_kept_for_the_commands_orderly_stop(shell, helper):
+    """`tee` has left the session or ignores signals, so it still logs what the script's trap prints."""
     wait = "until test -e log; do sleep 0.02; done"
     shell.start(f"exec > >({helper}); trap 'echo done; exit 0' TERM; {wait}; ./step", True, interpreter="bash")
     check_that_one_sigterm_stops_the_step_in_good_order(shell, code="0")
@@ -304,7 +360,9 @@ def test_a_loss_stops_the_command_although_nobody_reads_stderr(shell):
 @ANYWHERE
 def test_a_command_that_ends_by_itself_may_leave_a_daemon(shell, in_terminal):
     shell.start("./step daemon & until test -e daemon.pid; do sleep 0.02; done; exit 3", in_terminal, grace="10ms")
-    assert (shell.read("code"), shell.locks(), shell.fate("daemon")) == ("3", [], "runs")
+    assert shell.read("code") == "3"
+    assert shell.locks() == []
+    assert shell.fate("daemon") == "runs"
 
 
 @pytest.mark.parametrize(
@@ -319,10 +377,12 @@ def test_a_command_that_ends_by_itself_may_leave_a_daemon(shell, in_terminal):
     ],
 )
 def test_the_daemon_of_a_command_that_exits_with_0_after_a_signal(shell, runner, stop, in_terminal, fate):
+    """`lock` spares the daemon after SIGHUP or a terminal's Ctrl-C. Any other signal, and `cron`, gets it killed."""
     shell.start("trap 'exit 0' HUP INT TERM; nohup ./step daemon & wait", in_terminal, grace="10ms", runner=runner)
     shell.pid("daemon")
     shell.stop(stop)
-    assert (shell.read("code"), shell.fate("daemon")) == ("0", fate)
+    assert shell.read("code") == "0"
+    assert shell.fate("daemon") == fate
 
 
 # --- nested locks -----------------------------------------------------------------------------------------------------
@@ -348,6 +408,10 @@ def test_a_step_under_two_locks_gets_one_signal_even_if_it_is_suspended(shell, i
     ids=["orphan", "three-locks", "cron", "watch"],
 )
 def test_a_nested_raftkv_stops_its_own_command(shell, in_terminal, script, grace):
+    """The outer raftkv signals only the inner one, so the step gets one SIGTERM.
+
+    It waits for an inner `lock` or `cron` beyond its own grace period of 10 ms. An inner `watch` has only that period.
+    """
     shell.start(script, in_terminal, grace=grace)
     check_that_one_sigterm_stops_the_step_in_good_order(shell)
 
@@ -356,21 +420,27 @@ def test_a_nested_raftkv_stops_its_own_command(shell, in_terminal, script, grace
 @ANYWHERE
 @pytest.mark.parametrize("prefix", ["", "exec"])
 def test_a_step_beside_a_nested_lock_belongs_to_the_outer_one(shell, in_terminal, prefix):
+    """The step "other" never ends, and is killed after the outer grace period. The inner lock's step may clean up."""
     shell.start(f"./step other & {prefix} {INNER_LOCK} ./step", in_terminal, grace="2s")
     shell.pid("other")
     shell.pid()
     shell.stop("SIGTERM")
-    assert (shell.read("other.signals"), shell.read("step.signals")) == ("SIGTERM", "SIGTERM")
+    assert shell.read("other.signals") == "SIGTERM"
+    assert shell.read("step.signals") == "SIGTERM"
     if not prefix:
         wait_gone([shell.pid("other")])
     assert shell.locks() == ["outer", "inner"]
     shell.end()
-    assert (shell.read("code"), shell.fate(), shell.fate("other")) == ("143", "cleaned up", "killed")
+    assert shell.read("code") == "143"
+    assert shell.fate() == "cleaned up"
+    assert shell.fate("other") == "killed"
 
 
 @ANYWHERE
 @pytest.mark.parametrize("runner", ["lock", pytest.param("cron", marks=pytest.mark.full)])
 def test_a_loss_during_the_wait_for_a_nested_lock_kills_its_step(shell, in_terminal, runner):
+    """The outer raftkv waits for the inner one without a limit, but only while it has its own lock."""
+    # The inner raftkv gets enough time to release its lock, even on a busy machine.
     run_raftkv_after(shell, "from raftkv.cli.common import stopping; stopping.RELEASE_WAIT_S = 60")
     shell.start(f"{INNER_LOCK} ./step", in_terminal, grace="10ms", runner=runner)
     shell.pid()
@@ -378,7 +448,9 @@ def test_a_loss_during_the_wait_for_a_nested_lock_kills_its_step(shell, in_termi
     shell.read("step.signals")
     assert shell.keeps_waiting()
     shell.stop("loss")
-    assert (shell.read("code"), shell.fate(), shell.locks()) == ("125" if runner == "lock" else "0", "killed", [])
+    assert shell.read("code") == ("125" if runner == "lock" else "0")
+    assert shell.fate() == "killed"
+    assert shell.locks() == []
 
 
 @pytest.mark.full
@@ -389,13 +461,15 @@ def test_max_runtime_applies_to_a_nested_lock(shell, is_signalled):
     if is_signalled:
         shell.stop("SIGTERM")
     shell.read("code")
-    assert (shell.signals(), shell.fate()) == (["SIGTERM"], "killed")
+    assert shell.signals() == ["SIGTERM"]
+    assert shell.fate() == "killed"
 
 
 # --- before the command starts ----------------------------------------------------------------------------------------
 
 
 def test_the_command_names_a_key_that_blocks_the_lock_for_good(shell):
+    """A holder's key is overwritten without its lease, so it never expires. A waiter says which key is in its way."""
     client = shell.client
     with contextlib.suppress(LockLost), client.lock(shell.name) as lock:
         key = lock.key

@@ -1,4 +1,24 @@
-"""The rule for stopping a command, as a table: kinds of script against kinds of stop, with and without a terminal."""
+"""The rule for stopping a command, as a table: kinds of script against kinds of stop, with and without a terminal.
+
+raftkv forwards a signal to all processes of its command that are still in its session, and sends SIGTERM if it loses
+its lock. Once the command has exited, the rest get SIGTERM, and SIGKILL after the grace period. Only then is the lock
+released.
+
+`shell.start` runs a script under a real `raftkv lock`, `cron` or `watch`. In it, `./step NAME` records each signal, and
+runs until `shell.end(NAME)`. The default NAME is "step". `./step other ./step` starts the second step in a process
+group of its own, which raftkv leaves out until "other" has exited. raftkv's output goes to a step "neighbour", which is
+not part of the command. The other methods of `shell` are:
+
+    pid(NAME)          waits until the step runs
+    stop(HOW)          sends raftkv a signal, or with "loss" revokes the lease of its lock
+    signals(NAME)      the signals that the step has received so far
+    fate(NAME)         "runs", "cleaned up" if the step was allowed to end, or "killed" by raftkv
+    keeps_waiting()    pauses briefly, and returns whether raftkv has still not exited
+    locks()            which of the locks "outer" and "inner" (`$INNER`) are held
+    read(FILE)         waits for a file and returns it; `peek` returns "" instead of waiting
+
+The file "code" has raftkv's exit code.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +37,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 
 class Script(NamedTuple):
+    """A script, and the expected `fate` of its default step. The test never lets a step end whose fate is "killed"."""
+
     text: str
     # The step ignores these signals or is left out, so its first one is the SIGTERM after the script's exit.
     ignores: str = ""
@@ -55,6 +77,7 @@ IN_THE_GATE = {
 
 
 def cells():
+    """Yield the table's cells. A watch has no lock to lose. Cells that are not `IN_THE_GATE` get the mark `full`."""
     for (runner, interpreter), kind, stop, place in itertools.product(RUNNERS, SCRIPTS, STOPS, ("service", "terminal")):
         if (runner, stop) != ("watch", "loss"):
             name = f"{runner}-{interpreter}-{kind}-{stop}-{place}"
@@ -63,10 +86,16 @@ def cells():
 
 
 def expected(runner: str, script: Script, stop: str, steps: list[str]) -> dict[str, object]:
+    """Return raftkv's exit code, the locks that remain, and each step's first signal and fate.
+
+    After a loss, `lock` exits with 125, while `cron` goes on, and its next run writes "next run" as the code.
+    """
     if stop == "loss":
-        code, sent = "next run" if runner == "cron" else "125", "SIGTERM"
+        code = "next run" if runner == "cron" else "125"
+        sent = "SIGTERM"
     else:
-        code, sent = "0" if runner == "cron" else str(128 + signal.Signals[stop]), stop
+        code = "0" if runner == "cron" else str(128 + signal.Signals[stop])
+        sent = stop
     first = [] if script.fate == "runs" else ["SIGTERM" if sent in script.ignores else sent]
     outcomes = {"step": (first, script.fate), "other": ([sent], "cleaned up")}
     return {"code": code, "locks": [], "early": False} | {name: outcomes[name] for name in steps}
@@ -74,6 +103,7 @@ def expected(runner: str, script: Script, stop: str, steps: list[str]) -> dict[s
 
 @pytest.mark.parametrize(("runner", "interpreter", "kind", "stop", "in_terminal"), list(cells()))
 def test_stop(raftkv_cluster, raftkv_namespace, tmp_path, runner, interpreter, kind, stop, in_terminal):
+    """Stop raftkv, and let the steps end one by one. Exiting or releasing a lock before their end counts as "early"."""
     script = SCRIPTS[kind]
     steps = ["step", *["other"] * ("step other" in script.text)]
     # A nested lock must outlast the outer grace period, unless the outer lock is lost.
@@ -89,7 +119,8 @@ def test_stop(raftkv_cluster, raftkv_namespace, tmp_path, runner, interpreter, k
         shell.stop(stop)
         is_early = False
         if script.fate == "cleaned up":
-            for name in reversed(steps):  # the script may wait for `other` before `step` gets its SIGTERM
+            # The script may wait for `other` before `step` gets its SIGTERM.
+            for name in reversed(steps):
                 until(lambda name=name: shell.signals(name) or shell.peek("code"), f"a signal for {name}")
                 is_early |= not shell.keeps_waiting() or shell.locks() != needed
                 if shell.signals(name):
@@ -99,8 +130,10 @@ def test_stop(raftkv_cluster, raftkv_namespace, tmp_path, runner, interpreter, k
         seen |= {name: (shell.signals(name)[:1], shell.fate(name)) for name in steps}
         wanted = expected(runner, script, stop, steps)
         if (runner, kind, stop, in_terminal) == ("watch", "interactive", "SIGINT", True):
-            wanted["code"] = "1"  # the inner shell has taken the terminal, so the watch sees only a failed command
+            # The inner shell has taken the terminal, so the watch sees only a failed command.
+            wanted["code"] = "1"
         assert seen == wanted, shell.peek("stderr")
         assert "Traceback" not in shell.peek("stderr")
         assert shell.fate("neighbour") == "runs"
+        # The neighbour may get only the signals that the terminal sends to its whole foreground group.
         assert shell.signals("neighbour") in ([], [stop] * (in_terminal and stop != "SIGTERM"))

@@ -1,4 +1,8 @@
-"""Commands that prevent and undo mistakes: `history`, the conditions of `put`, and the warning of `del`."""
+"""Commands that prevent and undo mistakes: `history`, the conditions of `put`, and the warning of `del`.
+
+They run on three real nodes of raftkv, and of etcd. A command exits with 4 if its condition is false, with 2 for bad
+usage, and with 1 for other failures.
+"""
 
 import json
 from functools import partial
@@ -25,22 +29,29 @@ def client(endpoint):
 
 @pytest.fixture
 def run(endpoint):
+    """A function that runs a command in this process, and returns its exit code, stdout and stderr."""
     return partial(ask_raftkv, endpoint)
 
 
 @pytest.fixture
 def key(raftkv_namespace):
+    """A key under a prefix that no other test uses."""
     return raftkv_namespace + "k"
 
 
 def test_history_says_why_it_ends(run, client, key):
-    put, deleted = client.put(key, "a\n\x1b").revision, client.delete(key).revision
+    """`history` lists a key's changes, newest first. It says on stderr if a limit or a compaction has cut the list."""
+    put = client.put(key, "a\n\x1b").revision
+    deleted = client.delete(key).revision
     code, out, _ = run("history", key)
     rows = [line.split() for line in out.splitlines()[1:]]
-    assert (code, rows) == (0, [[str(deleted), "delete", "-"], [str(put), "put", "1", r"a\n\x1b"]])
+    assert code == 0
+    assert rows == [[str(deleted), "delete", "-"], [str(put), "put", "1", r"a\n\x1b"]]
     assert f"--rev {deleted - 1}." in run("history", key, "--limit=1")[2]
     (event,) = json.loads(run("history", key, "--rev", put, "-o", "json")[1])["events"]
-    assert (event["kind"], event["kv"]["value"]) == ("put", "YQob")
+    # "YQob" is the value in base64.
+    assert event["kind"] == "put"
+    assert event["kv"]["value"] == "YQob"
     client.compact(cut := client.put(key + "2", "").revision)
     assert run("history", key) == (0, "", f"The history before revision {cut} has been compacted.\n")
 
@@ -50,7 +61,14 @@ def test_the_manuals_ways_to_undo(run, client, key, endpoint, tmp_path):
     wrong = client.put(key, "wrong").revision
     flags = [f"--endpoints={endpoint}", "--timeout=30"]
     _, old, _ = call_raftkv(*flags, "get", key, "--rev", wrong - 1, "--raw")
-    assert [call_raftkv(*flags, "put", key, "-", "--if-revision", wrong, stdin=old)[0] for _ in range(2)] == [0, 4]
+    # Put the old value back. A second attempt finds that the key has changed.
+    undo = (*flags, "put", key, "-", "--if-revision", wrong)
+    code, _, _ = call_raftkv(*undo, stdin=old)
+    assert code == 0
+    code, _, _ = call_raftkv(*undo, stdin=old)
+    assert code == 4
+
+    # Undo a delete by an export of the revision before it.
     wrong = client.delete(key, prefix=True).revision
     assert run("export", key, tmp_path / "old", "--rev", wrong - 1)[0] == 0
     assert run("import", tmp_path / "old", "--skip-existing")[0] == 0
@@ -58,39 +76,66 @@ def test_the_manuals_ways_to_undo(run, client, key, endpoint, tmp_path):
 
 
 def test_a_put_whose_condition_fails_leaves_nothing(run, client, key):
+    """A refused put changes no key, and does not leave the lease that its --ttl has made."""
     code, out, error = run("put", key, "v", "--if-revision=7")
-    assert (code, out, "does not exist" in error) == (4, "", True)
+    assert code == 4
+    assert out == ""
+    assert "does not exist" in error
     assert run("put", key, "first", "--if-absent", "--ttl=5m") == (0, "OK\n", "")
-    first, leases = client.get(key), set(run("lease", "list")[1].splitlines()[1:])
+    first = client.get(key)
+    leases = set(run("lease", "list")[1].splitlines()[1:])
     assert f"{first.lease:016x}" in leases
     for condition in ("--if-absent", "--if-revision=0"):
         code, _, error = run("put", key, "second", condition, "--ttl=5m")
-        assert (code, f"revision {first.mod_revision};" in error) == (4, True)
+        assert code == 4
+        assert f"revision {first.mod_revision};" in error
     assert set(run("lease", "list")[1].splitlines()[1:]) <= leases
-    assert run("put", key, "v", "--if-absent", "--if-revision=7")[0] == run("put", key, "v", "--if-revision=")[0] == 2
+    # Two conditions, or an empty one from an unset variable, are usage errors.
+    code, _, _ = run("put", key, "v", "--if-absent", "--if-revision=7")
+    assert code == 2
+    code, _, _ = run("put", key, "v", "--if-revision=")
+    assert code == 2
     assert client.get(key) == first
     client.revoke_lease(first.lease)
 
 
 def test_a_lost_lock_is_not_a_failed_condition(run, client, key):
+    """A guard names a key and its create revision. With the key gone, the exit code is 1 and not 4."""
     guard = f"--guard={key}lock:{client.put(key + 'lock', '').revision}"
-    assert [run("put", key, "v", "--if-absent", guard)[0] for _ in range(2)] == [0, 4]
+    code, _, _ = run("put", key, "v", "--if-absent", guard)
+    assert code == 0
+    code, _, _ = run("put", key, "v", "--if-absent", guard)
+    assert code == 4
+
+    # This deletes both the key and the guard's key.
     client.delete(key, prefix=True)
-    assert (run("put", key, "v", "--if-absent", guard)[0], client.get(key)) == (1, None)
+    code, _, _ = run("put", key, "v", "--if-absent", guard)
+    assert code == 1
+    assert client.get(key) is None
 
 
 def test_a_range_is_deleted_with_a_warning_unless_it_is_meant(run, client, key):
+    """`del A B` deletes the range between two keys, which a user who means just those two keys does not expect."""
     for words in ([key + "z"], [key + "z", "--range"], ["--prefix"]):
         client.put(key + "m", "")
         code, out, error = run("del", key, *words)
-        assert (code, out) == (0, "1\n")
-        assert "--range" in error if words == [key + "z"] else not error
+        assert code == 0
+        assert out == "1\n"
+        if words == [key + "z"]:
+            assert "--range" in error
+        else:
+            assert not error
 
 
 def test_the_lines_of_a_transaction_ignore_no_option(endpoint, key):
+    """A condition of `put` is refused inside a transaction, and `del` warns of a range there too."""
+
     def txn(line):
+        """Run a transaction of this one request. Return the exit code and the number of warnings."""
         code, _, error = call_raftkv("txn", f"--endpoints={endpoint}", "--timeout=30", stdin=f"\n{line}\n\n\n".encode())
         return code, error.count(b"Warning")
 
-    assert txn(f"put {key} v --if-absent") == txn(f"put {key} v --if-revision 0") == (2, 0)
-    assert (txn(f"del {key} {key}z"), txn(f"del {key} {key}z --range")) == ((0, 1), (0, 0))
+    assert txn(f"put {key} v --if-absent") == (2, 0)
+    assert txn(f"put {key} v --if-revision 0") == (2, 0)
+    assert txn(f"del {key} {key}z") == (0, 1)
+    assert txn(f"del {key} {key}z --range") == (0, 0)

@@ -1,4 +1,11 @@
-"""`raftkv cluster upgrade` with real nodes: from the oldest version's supervisor, and to versions that do not serve."""
+"""`raftkv cluster upgrade` with real nodes: from the oldest version's supervisor, and to versions that do not serve.
+
+An upgrade starts a new supervisor, which restarts the nodes one at a time with the new code, and then replaces the
+former supervisor. If a node does not serve within --gate-timeout, all nodes return to the previous version.
+
+`first_release` is the unpacked code of the oldest version that can be upgraded. `terminal.run` runs a real command with
+a cluster directory of its own, asserts the exit code, and returns stdout, or stderr for a failure.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +63,7 @@ def assert_serves(terminal: Terminal, nodes: int = 3) -> None:
 async def test_a_cluster_of_the_oldest_version_is_upgraded_under_load(
     terminal: Terminal, first_release: Release, tmp_path: Path
 ) -> None:
+    """`Callers` writes, reads, watches and holds a lock throughout, and fails the test if any of that goes wrong."""
     (tmp_path / "topology.toml").write_text("[node]\nheartbeat_ms = 60\n")
     former = await asyncio.to_thread(up_by, first_release, terminal, "-n", "5", "--config", f"{tmp_path}/topology.toml")
     before = terminal.pids()
@@ -70,7 +78,8 @@ async def test_a_cluster_of_the_oldest_version_is_upgraded_under_load(
     for pid in terminal.pids():
         words = psutil.Process(pid).cmdline()
         assert Path(words[1]).is_relative_to(terminal.directory / "code")
-        assert words[-2:] == ["--heartbeat-ms", "60"]  # the settings that the cluster was started with
+        # The nodes keep the settings that the cluster was started with.
+        assert words[-2:] == ["--heartbeat-ms", "60"]
     assert_serves(terminal, 5)
     # The new supervisor does all that the former did.
     assert terminal.run("cluster", "restart", "n2") == "restarted n2\n"
@@ -101,6 +110,7 @@ def test_a_program_that_cannot_run_leaves_the_nodes_alone(terminal: Terminal) ->
 
 
 def test_a_cluster_in_the_foreground_goes_on_without_its_terminal(terminal: Terminal) -> None:
+    """The foreground `cluster up` is the former supervisor. It exits with 0 once the new one has taken over."""
     with terminal.start("cluster", "up", "-n", "3", "--base-port", "0") as launcher:
         assert launcher.stdout is not None
         for line in launcher.stdout:
@@ -118,6 +128,7 @@ def test_a_cluster_in_the_foreground_goes_on_without_its_terminal(terminal: Term
 
 
 def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, first_release: Release, tmp_path: Path) -> None:
+    """The new program runs the first node, and hangs for the second. Ctrl-C then restores the previous version."""
     former = up_by(first_release, terminal, "-n", "3")
     starts_once = tmp_path / "new"
     starts_once.write_text(
@@ -131,7 +142,8 @@ def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, first_release: Releas
                 break
         assert "an upgrade is in progress" in terminal.run("cluster", "kill", "n1", code=1)
         assert "is already in progress" in terminal.run("cluster", "upgrade", code=1)
-        assert [row["process"] for row in terminal.rows()].count("running") >= 2  # it sees the nodes of both
+        # The status shows the nodes of both supervisors.
+        assert [row["process"] for row in terminal.rows()].count("running") >= 2
         upgrade.send_signal(signal.SIGINT)
         shown, _ = upgrade.communicate(timeout=100)
         assert upgrade.returncode == 130
@@ -143,7 +155,10 @@ def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, first_release: Releas
 def test_if_a_node_cannot_return_the_others_serve_until_a_working_version_comes(
     terminal: Terminal, first_release: Release, tmp_path: Path
 ) -> None:
-    """pip has replaced the code that an old supervisor's nodes were started from, so it cannot start them again."""
+    """pip has replaced the code that an old supervisor's nodes were started from, so it cannot start them again.
+
+    The new program runs the first node, and fails for the second, which then runs with neither version.
+    """
     installed = Release(tmp_path / "installed")
     subprocess.run(["cp", "-r", first_release.directory, installed.directory], check=True)
     former = up_by(installed, terminal, "-n", "3")
