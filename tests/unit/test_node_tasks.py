@@ -1,3 +1,5 @@
+"""`Tasks`, the group of a node's background tasks."""
+
 from __future__ import annotations
 
 import asyncio
@@ -9,8 +11,12 @@ from raftkv.server.tasks import Tasks
 
 @pytest.mark.parametrize("has_group_ended", [False, True])
 async def test_a_turn_after_the_stop_starts_no_task(has_group_ended: bool) -> None:
-    """Such a task would keep the node from exiting, or be a fatal error once the last task has ended."""
-    tasks, started = Tasks(), []
+    """A task that is spawned after `cancel` never runs, whether the task group is still open or has ended.
+
+    Such a task would keep the node from exiting, or be a fatal error once the last task has ended.
+    """
+    tasks = Tasks()
+    started = []
 
     async def work() -> None:
         started.append(True)

@@ -12,6 +12,7 @@ REQUIREMENTS = [
     *PROJECT["dependencies"],
     *(line for name in ("server", "otel") for line in PROJECT["optional-dependencies"][name]),
 ]
+# The distribution for each module name that several distributions can provide.
 SHARED_NAMES = {
     "google": "protobuf",
     "opentelemetry": "opentelemetry-api",
@@ -20,7 +21,8 @@ SHARED_NAMES = {
 }
 # docs/operate/monitoring.md uses the first, the second is imported as plyvel, and zoneinfo imports the third.
 NOT_IMPORTED = {"opentelemetry-sdk", "plyvel-ci", "tzdata"}
-HOSTS = {"apscheduler", "celery", "kombu", "torch"}  # only adapters may import them, and they need not be installed
+# Only adapters may import these packages, and they need not be installed.
+HOSTS = {"apscheduler", "celery", "kombu", "torch"}
 
 
 def imported_modules():

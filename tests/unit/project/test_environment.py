@@ -1,4 +1,9 @@
-"""How scripts/demo and scripts/test choose an interpreter, and what they say if wheels are missing."""
+"""How scripts/demo and scripts/test choose an interpreter, and what they say if wheels are missing.
+
+The tests call the shell functions of scripts/environment, mostly with fake interpreters. `find_pythons` lists the
+usable interpreters, best first. `make_environment` makes a virtual environment, and keeps it as long as the interpreter
+and pyproject.toml stay the same. The variable PYTHON names an interpreter explicitly.
+"""
 
 import os
 import re
@@ -49,13 +54,22 @@ def chosen_among(folder, **versions):
     ],
 )
 def test_an_interpreter_for_which_wheels_suffice_comes_first(tmp_path, versions, expected):
+    """`versions` maps a program to its minor version and ABI flags, where "t" is a free-threaded build.
+
+    Versions 3.11 to 3.14 come first, then later ones, and then free-threaded ones. Older ones are left out. Within a
+    rank, `python3` precedes the newest. Two names for the same interpreter count once.
+    """
     assert chosen_among(tmp_path, **versions) == expected
 
 
 def test_an_environment_keeps_only_an_interpreter_that_was_named(tmp_path):
-    """The gate names one. If scripts/test went back to that on PATH, each would make .venv anew after the other."""
+    """An environment follows the interpreter on PATH, unless PYTHON has once named one that still exists.
+
+    The gate names one. If scripts/test went back to that on PATH, each would make .venv anew after the other.
+    """
 
     def made_with(on_path, named=""):
+        """Make the environment. Return the interpreter with which it was made anew, or [] if it was kept."""
         command = ["bash", "-c", '. "$0"; make_environment .venv ""', ROOT / "scripts/environment"]
         variables = {"PATH": f"{tmp_path / on_path}:{os.defpath}", "PYTHON": named and f"{tmp_path}/{named}/python3"}
         done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=True)
@@ -67,34 +81,51 @@ def test_an_environment_keeps_only_an_interpreter_that_was_named(tmp_path):
         path.write_text(FAKE_PYTHON.format(name=name, path=path))
         path.chmod(0o755)
     (tmp_path / "pyproject.toml").write_text("old")
-    assert [made_with("a"), made_with("a"), made_with("b")] == [["a"], [], ["b"]]
-    assert [made_with("b", named="a"), made_with("b")] == [["a"], []]
+    assert made_with("a") == ["a"]
+    assert made_with("a") == []
+    assert made_with("b") == ["b"]
+
+    # A named interpreter wins over PATH, also in later runs that do not name it.
+    assert made_with("b", named="a") == ["a"]
+    assert made_with("b") == []
+
+    # It is also used when a change of pyproject.toml requires a new environment, until another one is named.
     (tmp_path / "pyproject.toml").write_text("new")
-    assert [made_with("b"), made_with("b"), made_with("a", named="b")] == [["a"], [], ["b"]]
+    assert made_with("b") == ["a"]
+    assert made_with("b") == []
+    assert made_with("a", named="b") == ["b"]
+
+    # If the named interpreter is gone, PATH applies again.
     (tmp_path / "b/python3").unlink()
     assert made_with("a") == ["a"]
 
 
 @pytest.mark.parametrize("mark", ["", "raftkv-made", "raftkv-stamp", "install.log"])
 def test_only_an_environment_that_the_scripts_have_made_is_emptied(tmp_path, mark):
+    """`mark` is a file by which the scripts recognize their own .venv. Without one, the user's files stay unchanged."""
     planted = Planted(tmp_path, ".venv/pyvenv.cfg", ".venv/lib/mine.py", f".venv/{mark or 'notes'}")
     command = ["bash", "-c", '. "$0"; empty_own_folder .venv', ROOT / "scripts/environment"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     if mark:
-        assert (done.returncode, os.listdir(tmp_path / ".venv")) == (0, ["raftkv-made"])  # noqa: PTH208
+        assert done.returncode == 0
+        assert [path.name for path in (tmp_path / ".venv").iterdir()] == ["raftkv-made"]
     else:
-        assert (done.returncode, ".venv was not made by" in done.stderr) == (1, True)
+        assert done.returncode == 1
+        assert ".venv was not made by" in done.stderr
         planted.assert_alone()
 
 
 def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
+    """With a fake pip, "absent" has no wheel at all, and "only-older" has none in its pinned version (`-c`)."""
+
     def pip_install(*words):
         if is_possible := "absent" not in words and not {"-c", "only-older"} <= set(words):
             installed.update(words)
         return is_possible
 
     monkeypatch.chdir(ROOT)
-    install_each, installed = runpy.run_path("scripts/install.py")["install_each"], set()
+    install_each = runpy.run_path("scripts/install.py")["install_each"]
+    installed = set()
     monkeypatch.setitem(install_each.__globals__, "pip_install", pip_install)
     assert install_each(["a", "absent", "b", "only-older", "c"], []) == ["absent"]
     assert {"a", "b", "only-older", "c"} <= installed
@@ -102,7 +133,8 @@ def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
 
 @pytest.mark.slow
 def test_missing_wheels_are_named_without_the_output_of_pip(tmp_path):
-    venv.create(tmp_path / "venv", symlinks=True)  # outdated and activated: its own interpreter has to replace it
+    # The environment is outdated and activated, so its own interpreter has to replace it.
+    venv.create(tmp_path / "venv", symlinks=True)
     (tmp_path / "venv/raftkv-stamp").write_text("outdated")
     shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
     shutil.copytree(ROOT / "constraints", tmp_path / "constraints")
@@ -110,6 +142,7 @@ def test_missing_wheels_are_named_without_the_output_of_pip(tmp_path):
     no_index = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "PYTHON": str(tmp_path / "venv/bin/python")}
     command = ["bash", "-c", '. scripts/environment; make_environment "$0" ""', tmp_path / "venv"]
     done = subprocess.run(command, cwd=tmp_path, env=os.environ | no_index, capture_output=True, text=True)
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode == 1
+    assert done.stdout == ""
     _making, cause, _advice = done.stderr.splitlines()
     assert "has no wheel of grpcio, protobuf" in cause

@@ -1,4 +1,8 @@
-"""The generated code: fresh, private to us, and etcd's to the byte."""
+"""The generated code is up to date, and the protobuf messages are compatible with etcd's to the byte.
+
+scripts/proto generates the protobuf modules. scripts/blocking generates the methods and docstrings of the blocking API
+from their asyncio *twins*, and compares the handwritten ones with them. Its tests edit a copy of the checkout.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,7 @@ def test_generated_code_is_what_the_sources_generate() -> None:
 
 
 def run_blocking(root: Path, *arguments: str) -> tuple[int, str]:
+    """Run scripts/blocking in this checkout. Return its exit code and all output."""
     command = [sys.executable, root / "scripts" / "blocking", *arguments]
     run = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
     return run.returncode, run.stdout + run.stderr
@@ -103,6 +108,7 @@ def test_a_docstring_that_holds_only_for_asyncio_is_not_copied(checkout: Path) -
 @pytest.mark.slow
 @pytest.mark.parametrize("word", ["Cancelled", "cancels"])
 def test_blocking_docstring_is_not_reworded_where_a_task_is_cancelled(checkout: Path, word: str) -> None:
+    """A thread cannot be cancelled, so the script refuses to copy a docstring that speaks of cancellation."""
     edit(checkout / "raftkv/recipes/coordination/scheduled_task.py", "work: called with", f"work: {word},")
     code, output = run_blocking(checkout)
     assert code == 1
@@ -111,6 +117,7 @@ def test_blocking_docstring_is_not_reworded_where_a_task_is_cancelled(checkout: 
 
 @pytest.mark.slow
 def test_what_is_not_generated_must_match_its_twin_too(checkout: Path) -> None:
+    """Four edits make handwritten code differ from its twin, and each gets its own line in the output."""
     method = "    async def holders("
     edit(checkout / "raftkv/recipes/coordination/semaphore.py", method, f"    async def drain(self): ...\n\n{method}")
     edit(checkout / "raftkv/client/blocking/client.py", "grace_s: float = 0.0", "grace_s: float = 1.0")
@@ -127,6 +134,7 @@ def test_what_is_not_generated_must_match_its_twin_too(checkout: Path) -> None:
 
 
 def test_every_message_lives_in_our_package() -> None:
+    """With etcd's package or file names, the messages would collide with an etcd client's in the same process."""
     for module in (*PUBLIC, raft_pb2, state_pb2):
         assert module.DESCRIPTOR.package == "raftkv.v1"
         assert module.DESCRIPTOR.name.startswith("raftkv/v1/")
@@ -173,6 +181,7 @@ print(json.dumps({{
 
 
 def test_fields_of_our_own_start_at_100() -> None:
+    """etcd's highest field number is 64, so every field above it is raftkv's own, and must be listed here."""
     own = {
         f"{message.name}.{field.name}": field.number
         for module in PUBLIC
@@ -180,7 +189,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         for field in message.fields
         if field.number > 64
     }
-    # What README's users may rely on beside etcd's fields: a change here is one of the interface.
+    # Users may rely on these fields, so a change here is a change of the interface.
     assert own == dict.fromkeys(
         (
             "ResponseHeader.leader",
@@ -257,7 +266,7 @@ def test_services_have_etcds_methods() -> None:
         "KV": 6,
         "Watch": 1,
         "Lease": 5,
-        "Cluster": 6,  # and MemberReplace
+        "Cluster": 6,  # etcd's five and MemberReplace
         "Maintenance": 9,
         "Auth": 17,
         "Lock": 2,

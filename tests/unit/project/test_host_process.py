@@ -4,6 +4,7 @@ import re
 
 from tests.support import ROOT
 
+# Code that installs a handler for signals, exits or forks, ends the process, or changes its environment.
 EFFECTS = re.compile(
     r"^ *(import|from) (signal|atexit|faulthandler)\b|\bos\.(register_at_fork|_exit|putenv|unsetenv)\b"
     r"|add_signal_handler|\bos\.environ(\[[^\]]*\] =[^=]|\.(pop|update|setdefault))|\bdel os\.environ",
@@ -17,5 +18,6 @@ def files_with_effects(*packages):
 
 
 def test_effects_on_the_process_have_one_owner():
+    # This also shows that the pattern finds such code.
     assert files_with_effects("host_process") == ["__init__.py", "ctrl_c.py", "sigterm.py", "wakeup.py"]
     assert files_with_effects("client", "recipes", "rpc", "integrations") == []

@@ -1,4 +1,8 @@
-"""docs/internals/invariants.md names tests that exist for every rule, and has each rule that the code cites."""
+"""docs/internals/invariants.md names tests that exist for every rule, and has each rule that the code cites.
+
+A rule has an ID such as R3. Its tests are listed as `path.py::name`. A name without `test_` is a check that its file
+must list in `CHECKS`. A ° after it claims that the file's table `MUTANTS` has a bug that this check must find.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ def is_defined(source: str, name: str) -> bool:
 
 
 def test_every_rule_and_known_bug_names_a_test() -> None:
+    # The pattern finds every paragraph that starts in bold, and these are not suspiciously few.
     assert len(ENTRIES) == len(re.findall(r"^\*\*", PAGE, re.MULTILINE)) > 80
     assert not [title for title, tests in ENTRIES if not NAMED.search(tests)]
 
@@ -50,6 +55,7 @@ def test_every_named_test_is_there_and_mutants_are_where_it_says_so() -> None:
 
 
 def test_every_number_is_one_rule_or_is_listed_as_unused() -> None:
+    """For each letter, every ID up to the highest appears exactly once, as a rule or in the list of unused IDs."""
     unused = RULE.findall(PAGE.split("These IDs are not in use:")[1].split(".")[0])
     highest = {"R": 16, "C": 4, "V": 3, "D": 8, "Z": 7, "H": 7, "S": 6, "A": 4, "K": 3, "X": 4, "W": 8, "L": 10}
     expected = [f"{letter}{number}" for letter, count in highest.items() for number in range(1, count + 1)]

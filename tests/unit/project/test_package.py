@@ -20,6 +20,7 @@ HEAVY = ("asyncio", "grpc", "google.protobuf", "plyvel", "plyvel_next", "structl
 
 
 def modules_loaded_by(code: str) -> set[str]:
+    """Run the code in a new interpreter, which must succeed, and return the names of the modules that it has loaded."""
     run = subprocess.run(
         [sys.executable, "-c", f"{code}\nimport sys; print(*sys.modules)"],
         capture_output=True,
@@ -35,7 +36,7 @@ def test_importing_raftkv_does_not_pay_for_grpc() -> None:
 
 
 def test_help_of_the_command_line_does_not_pay_for_grpc() -> None:
-    """`raftkv --help` answers at once; what it must not load says so on any machine, a stopwatch does not."""
+    """`raftkv --help` must answer at once. Unlike a stopwatch, its imports show that on any machine."""
     code = "import contextlib, raftkv.cli\nwith contextlib.suppress(SystemExit): raftkv.cli.main(['--help'])"
     assert modules_loaded_by(code).isdisjoint(HEAVY)
 
@@ -71,6 +72,7 @@ def test_importing_the_sdk_does_not_load_grpc() -> None:
     "use", ["raftkv.AsyncClient('127.0.0.1:1')", "raftkv.Client('127.0.0.1:1')", "import raftkv.integrations.etcd3"]
 )
 def test_a_new_client_loads_grpc_at_once_and_without_its_fork_handlers(use: str) -> None:
+    """A variable turns grpc's fork handlers off while its C extension loads, and the variable is removed later."""
     code = f"""
 import os, sys
 os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
@@ -89,6 +91,7 @@ assert "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
 
 @pytest.mark.slow
 def test_grpc_is_loaded_while_another_thread_imports_it() -> None:
+    """Another thread is half way through `import grpc`. raftkv must wait for it, or the two imports could deadlock."""
     code = """
 import sys, threading
 from concurrent.futures import ThreadPoolExecutor
@@ -125,7 +128,8 @@ def test_a_node_loads_structlog_without_rich() -> None:
 def test_what_the_package_promises_is_in_the_client(name: str) -> None:
     client = importlib.import_module("raftkv.client")
     assert getattr(raftkv, name) is getattr(client, name)
-    if inspect.isclass(found := getattr(client, name)):  # tools look for the source in `__module__`
+    # Tools look for a class's source in its `__module__`.
+    if inspect.isclass(found := getattr(client, name)):
         assert f"class {found.__name__}" in inspect.getsource(sys.modules[found.__module__])
 
 
@@ -149,6 +153,7 @@ def test_the_package_says_that_it_is_typed() -> None:
 
 
 def test_every_dependency_has_its_reason() -> None:
+    """Each dependency in pyproject.toml has a comment on its line."""
     text = (ROOT / "pyproject.toml").read_text()
     project = PYPROJECT["project"]
     everything = [*project["dependencies"], *(d for extra in project["optional-dependencies"].values() for d in extra)]

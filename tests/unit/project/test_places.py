@@ -1,4 +1,10 @@
-"""The files of cluster/: each passes its public checker, its parts agree, and `raftkv node` takes what it starts."""
+"""The files of cluster/: each passes its public checker, its parts agree, and `raftkv node` takes what it starts.
+
+A *place* is one way to deploy: Kubernetes, Docker Compose or systemd. No container or service runs. Instead,
+`places.pod`, `places.service` and `places.machine` read the shipped files, and return the command and the environment
+with which that place would start a node. With `first_start`, they also follow the manual's step for a new cluster. Each
+place begins with three members.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ MACHINES = [places.machine(number) for number in (1, 2, 3)]
 
 
 def check(*command: str | Path) -> str:
+    """Run a command, assert that it succeeds, and return all its output."""
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     return ran.stdout + ran.stderr
@@ -80,7 +87,7 @@ def test_the_manifests_follow_the_schemas_of_kubernetes() -> None:
 
 @pytest.mark.system
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
-    """It wants the program to be there, so the units are checked where /opt is a folder of ours."""
+    """systemd requires the program to exist, so the units are checked with a temporary folder mounted at /opt."""
     program = tmp_path / places.machine(1).command[0].removeprefix("/opt/")
     program.parent.mkdir(parents=True)
     program.symlink_to(sys.executable)
@@ -88,13 +95,15 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     units = [places.UNIT, *places.FOLDER.glob("raftkv-backup.*")]
     assert len(units) == 3
     said = check("unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh", tmp_path, *units)
-    assert "raftkv" not in said  # a misspelled key is only a warning
-    # Of 10, which is a service that may do everything; `systemd-analyze security` says what the rest is.
+    # A misspelled key is only a warning, which would name the unit.
+    assert "raftkv" not in said
+    # The threshold is an exposure of 1.5 out of 10, where 10 is a service that may do everything.
     check("systemd-analyze", "security", "--offline=true", "--threshold=15", places.UNIT)
 
 
 @pytest.mark.parametrize("starts", [FIRST_PODS, SERVICES, MACHINES], ids=["kubernetes", "compose", "systemd"])
 def test_the_first_members_know_each_other(starts: list[Start], settings_of: Any) -> None:
+    """The three nodes agree on one cluster. Each is listed under its own address, and may rejoin with a new disk."""
     configs = [settings_of(start) for start in starts]
     clusters = {config.cluster_id for config in configs}
     assert len(clusters) == 1
@@ -118,6 +127,7 @@ def test_a_node_that_is_added_later_asks_to_join(start: Start, settings_of: Any)
     config = settings_of(start)
     assert config.join
     assert config.rejoin
+    # The node must not count itself among several founding members.
     assert config.name not in config.initial_cluster or len(config.initial_cluster) == 1
 
 

@@ -13,14 +13,17 @@ NO_PROCEDURES = ("raftkv cluster up -n 3",)
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_each_block_stops_at_its_first_failure(page):
+    """In each shell block, every line but the last ends with &&, or the block is a subshell with `set -e`."""
     for kind, block in re.findall(r"(?s)```(console|sh)\n(.*?)```", page.read_text()):
         text = block.removeprefix("$ ")
         if text.startswith(NO_PROCEDURES):
             continue
         assert "\n$ " not in text, "join the commands with &&"
-        text = re.sub(r"(?s)(<<'?END[^\n]*)\n.*?\nEND", r"\1", text)  # here-documents
+        # The content of a here-document is not a step.
+        text = re.sub(r"(?s)(<<'?END[^\n]*)\n.*?\nEND", r"\1", text)
         if kind == "console":
-            text = re.split(r"\n(?! )", text)[0]  # what follows is output
+            # In a console block, the first line without indentation begins the output.
+            text = re.split(r"\n(?! )", text)[0]
         if text.startswith("(\n    set -e\n"):
             continue
         *steps, _ = (re.sub(r"\s+# .*", "", line) for line in text.replace("\\\n", "").strip().splitlines())

@@ -1,4 +1,9 @@
-"""No test is left out in silence."""
+"""No test is left out in silence.
+
+Tests that need a program such as etcd are deselected unless RAFTKV_TEST_SYSTEM=1 promises that it is installed.
+pytest's summary then counts them, for the gate and for the full run. The tests here collect three sample files: aetcd's
+tests need no program when they run on raftkv, etcdctl's always need one, and Vault's are only in the full run.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +42,15 @@ def test_one_line_counts_what_was_left_out_of_each_level() -> None:
         r"(?m)^deselected: (\d+) tests of .ci/run, and (\d+) tests of .ci/run --full ", done.stdout
     )
     assert f"({int(gate) + int(full)} deselected)" in done.stdout
-    assert int(full) == 2 * (int(gate) + done.stdout.count("[raftkv")) + 3, "each test on two etcds, and Vault on all"
+    # The tests of aetcd and of etcdctl run on raftkv in the gate, and on two versions of etcd in the full run. Vault's
+    # one test runs on all three servers in the full run.
+    tests_on_raftkv = int(gate) + done.stdout.count("[raftkv")
+    assert int(full) == 2 * tests_on_raftkv + 3
 
 
 @pytest.mark.slow
 def test_a_promised_program_that_is_missing_is_an_error() -> None:
     done = collect(PATH="/nonexistent", RAFTKV_TEST_SYSTEM="1")
+    # This is pytest's exit code for a usage error.
     assert done.returncode == 4
     assert "not on PATH: etcd, etcdctl" in done.stderr

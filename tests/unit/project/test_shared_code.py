@@ -15,6 +15,7 @@ RULES = {
 
 
 def matches(pattern, *folders):
+    """Return each match of the pattern in the Python files of these folders, with its file's path."""
     return [
         f"{path.relative_to(ROOT)}: {found[0]}"
         for folder in folders
@@ -25,6 +26,7 @@ def matches(pattern, *folders):
 
 @pytest.mark.parametrize("rule", RULES)
 def test_no_file(rule):
+    """No file of the tests or the benchmarks does what the rule's name says."""
     assert not matches(RULES[rule], "tests", "bench")
 
 

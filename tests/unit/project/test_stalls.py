@@ -1,4 +1,8 @@
-"""`--stall` freezes the processes of its own run, says so where a test fails, and leaves none of them stopped."""
+"""`--stall` freezes the processes of its own run, says so where a test fails, and leaves none of them stopped.
+
+That option of the test suite imitates a busy machine. It starts `FREEZER`, which stops and resumes a process and its
+descendants on a schedule that follows from a seed. A *guard* process resumes them if the freezer itself is killed.
+"""
 
 import contextlib
 import os
@@ -14,7 +18,8 @@ from tests.support import ROOT
 from tests.support.stalls import FREEZER
 from tests.support.waiting import until
 
-DETACHED = ("sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh")  # out of the reach of this run's own freezer
+# A command with this prefix is an orphan, and so out of the reach of this run's own freezer.
+DETACHED = ("sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh")
 SLEEPER = (sys.executable, "-c", "import time; time.sleep(600)")
 PARENT = f"""
 import os, signal, subprocess, sys
@@ -33,7 +38,8 @@ def test_that_depends_on_real_time():
         time.sleep(0.01)
         assert time.monotonic() - before < 1.1
 """
-SEED = "2159"  # its first freeze comes soon, is long, and reaches every child
+# The first freeze of this seed comes soon, is long, and reaches every child.
+SEED = "2159"
 
 
 def is_stopped(process):
@@ -49,6 +55,10 @@ def has_ended(process):
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["SIGKILL", "SIGTERM", "of the parent"])
 def test_what_was_frozen_runs_again_and_what_a_test_has_stopped_does_not(end, tmp_path):
+    """During a freeze, the freezer gets a signal, or the frozen parent is killed.
+
+    The parent has one running child, which must run again, and one that it has stopped itself, which must stay so.
+    """
     with contextlib.ExitStack() as stack:
         words = [*DETACHED, sys.executable, "-c", PARENT]
         shell = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
@@ -72,6 +82,7 @@ def test_what_was_frozen_runs_again_and_what_a_test_has_stopped_does_not(end, tm
 
 @pytest.mark.slow
 def test_the_report_of_a_failure_names_the_seed_and_the_freezes(tmp_path):
+    """A nested run of pytest has a test that fails at the first freeze of more than 1.1 s."""
     (tmp_path / "test_stalled.py").write_text(STALLED_TEST)
     done = subprocess.run(
         [*DETACHED, sys.executable, "-m", "pytest", "-p", "tests.conftest", "-q", "--stall-seed=133", "--timeout=60"],

@@ -1,4 +1,7 @@
-"""Stubs that a user generates from proto/ work beside raftkv, with the SDK or without it."""
+"""Stubs that a user generates from proto/ work beside raftkv, with the SDK or without it.
+
+`COMMAND` is the manual's command that generates them. `SDK` and `STUBS` are programs that load one of the two.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,7 @@ for path in pathlib.Path('proto/raftkv/v1').iterdir():
 
 
 def python(folder: Path, arguments: str, *path: str, **variables: str) -> None:
+    """Run Python in `folder`, with `path` and the checkout on PYTHONPATH, and assert that it succeeds."""
     environment = {**os.environ, **variables, "PYTHONPATH": os.pathsep.join([*path, str(ROOT)])}
     done = subprocess.run(
         f'"{sys.executable}" {arguments}', shell=True, cwd=folder, env=environment, capture_output=True, text=True
@@ -44,6 +48,7 @@ def project(tmp_path: Path) -> Path:
 @pytest.mark.slow
 @pytest.mark.parametrize("parts", [(STUBS,), (STUBS, SDK), (SDK, STUBS)], ids=["alone", "before", "after"])
 def test_stubs_of_another_version_load_with_the_sdk_in_either_order(project: Path, parts: tuple[str, ...]) -> None:
+    """The user's kv.proto differs from the SDK's. protobuf would refuse or warn if both were registered together."""
     with (project / "proto/raftkv/v1/kv.proto").open("a") as source:
         source.write("message OfAnotherVersion {}\n")
     python(project, COMMAND)

@@ -1,4 +1,10 @@
-"""Each checker finds what it is for, and none objects to a correct history."""
+"""Each checker finds what it is for, and none objects to a correct history.
+
+A history is a list of operations, here nearly all on the key "k". Besides puts, gets and deletes, there are these:
+"hold" is the time in which a lock was held with the token `fence`. "lease" promises that a lease lives until `end`.
+"watch" says that all events from `start_revision` to `revision` were delivered, and "event" is one of them. A value of
+None means that the key is absent or deleted. `version` counts the puts since the key was created.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +20,17 @@ from raftkv.testing.checkers import History, Operation, check
 
 
 def op(kind: Any, start: float, value: str | None = None, revision: int = 0, **fields: Any) -> Operation:
+    """Return an operation on "k" that begins at the second `start`, and by default lasts one second."""
     return Operation(kind, "k", start, fields.pop("end", start + 1), value=value, revision=revision, **fields)
 
 
-A, B = op("put", 0, "a", 2), op("put", 2, "b", 3)
-SEEN_A, SEEN_B = op("event", 4, "a", 2), op("event", 6, "b", 3)
+A = op("put", 0, "a", 2)
+B = op("put", 2, "b", 3)
+SEEN_A = op("event", 4, "a", 2)
+SEEN_B = op("event", 6, "b", 3)
 WATCH = op("watch", 0, None, 3, start_revision=2)
 LEASED = [op("put", 0, "a", 2, lease=7), op("lease", 0, end=10, lease=7)]
+# Each of these histories has a violation. Its key is a part of the text that must describe it.
 WRONG = {
     "a stale read": [A, B, op("get", 4, "a", 2)],
     "had changed before": [A, op("put", 2, "b", outcome="unknown"), op("get", 4, "b", 3), op("get", 6, "a", 2)],
@@ -30,8 +40,10 @@ WRONG = {
     "two values": [A, op("get", 2, "b", 2)],
     "no call explains": [A, op("event", 2, None, 3)],
     "condition was false": [A, B, op("put", 4, "c", 4, if_revision=2)],
+    # A later write gets the revision that the store had reached already.
     "had reached": [B, Operation("put", "other", 5, 6, value="", revision=3)],
     "applied twice": [A, op("get", 2, "a", 3)],
+    # Two puts cannot make version 3, nor leave version 1.
     "at most 2": [A, op("put", 2, "b", 4), op("get", 4, "b", 4, version=3)],
     "lost: 2": [A, B, op("get", 4, "b", 3, version=1)],
     "had failed": [op("put", 0, "a", outcome="failed"), op("get", 2, "a", 2)],
@@ -42,6 +54,7 @@ WRONG = {
     "missed a change": [A, B, WATCH, SEEN_B],
     "a change twice": [A, B, WATCH, SEEN_A, op("event", 5, "a", 2), SEEN_B],
     "out of order": [A, B, WATCH, SEEN_B, op("event", 8, "a", 2)],
+    # The key is gone by second 5 or 7, but its lease was promised until second 10.
     "5.000 s early": [*LEASED, op("event", 4, None, 3)],
     "3.000 s early": [*LEASED, op("get", 6)],
 }
@@ -67,23 +80,36 @@ def test_no_false_alarm(name: str) -> None:
 
 
 def register_history(chance: random.Random, count: int, unknown: float) -> list[Operation]:
-    """Overlapping calls of a correct register. Values repeat."""
-    history, value, revision, version = [], None, 1, 0
+    """Return `count` overlapping calls of a correct register, in which values repeat.
+
+    Call number N takes effect at the second N, and begins and ends within 3 s of that. The share `unknown` of the
+    writes gets no answer, and half of those are not applied.
+    """
+    history = []
+    value = None
+    revision = 1
+    version = 0
     for moment in range(count):
         each = op(chance.choice(["put", "put", "get", "get", "delete"]), moment - 3 * chance.random())
         each.end = moment + 3 * chance.random()
         history.append(each)
         if each.kind == "get":
-            each.value, each.revision, each.version = value, revision * bool(value), version
+            each.value = value
+            each.revision = revision * bool(value)
+            each.version = version
             continue
         if each.kind == "put":
             each.value, each.if_revision = chance.choice("abcd"), chance.choice([None, revision * bool(value)])
         is_unknown = chance.random() < unknown
         if (each.value or value) and not (is_unknown and chance.random() < 0.5):
-            value, revision, version = each.value, revision + 1, version + 1 if each.value else 0
+            value = each.value
+            revision = revision + 1
+            version = version + 1 if each.value else 0
             each.revision = revision
         if is_unknown:
-            each.outcome, each.revision, each.end = "unknown", 0, each.start
+            each.outcome = "unknown"
+            each.revision = 0
+            each.end = each.start
     return history
 
 
@@ -94,6 +120,7 @@ def test_correct_histories_with_unknown_outcomes_pass() -> None:
 
 
 def is_sequential(order: tuple[Operation, ...]) -> bool:
+    """Return whether a register could have run the operations in this order, without contradicting their times."""
     newest = visible = 0
     for each in order:
         if each.kind != "get" and each.revision:
@@ -106,6 +133,7 @@ def is_sequential(order: tuple[Operation, ...]) -> bool:
 
 
 def test_the_verdict_is_that_of_a_search_through_all_orders() -> None:
+    """Two of six calls are moved to random times. The checker must agree with a brute-force test of linearizability."""
     verdicts = []
     for seed in range(600):
         chance = random.Random(seed)
@@ -114,6 +142,7 @@ def test_the_verdict_is_that_of_a_search_through_all_orders() -> None:
             moved.start = moved.end = chance.uniform(-1, 7)
         verdicts.append(check(history).ok)
         assert verdicts[-1] == any(map(is_sequential, itertools.permutations(history))), f"seed {seed}"
+    # Both verdicts must be common among the 600 histories.
     assert 100 < sum(verdicts) < 500
 
 
@@ -121,12 +150,14 @@ def test_the_verdict_is_that_of_a_search_through_all_orders() -> None:
 def test_one_stale_read_among_50000_operations_is_found() -> None:
     history = register_history(random.Random(1), 50_000, unknown=0.05)
     stale = next(each for each in history if each.kind == "get" and each.value)
+    # An early read now happens in the middle of the history, long after its value was overwritten.
     stale.start = stale.end = 25_000
     (violation,) = check(history).results[0].violations
     assert stale in violation.operations
 
 
 def test_errors_decide_the_outcome_and_any_bytes_survive_a_file(tmp_path: Path) -> None:
+    """Only an error that rules the write out counts as "failed". The saved history also loads as UTF-16 with CRLF."""
     history = History()
     for error in (NoLeader(""), OutcomeUnknown(""), KeyboardInterrupt()):
         with pytest.raises(type(error)), history.call("put", b"\xff\n", "\u2028", if_revision=0):
