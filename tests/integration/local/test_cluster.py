@@ -61,11 +61,17 @@ def test_a_second_start_is_refused_and_ends_nothing(raftkv_cluster: LocalCluster
     raftkv_cluster.wait_healthy()
 
 
-async def test_the_async_client_has_its_own_keys(raftkv_async_client: AsyncClient) -> None:
+async def test_the_async_client_has_its_own_keys(raftkv_async_client: AsyncClient, raftkv_namespace: str) -> None:
     await raftkv_async_client.put("a", "2")
     item = await raftkv_async_client.get("a")
     assert item is not None
     assert item.value == b"2"
+
+    # A client without a prefix finds the key under the prefix of this test.
+    async with AsyncClient(raftkv_async_client.endpoints, timeout=30) as plain_client:
+        stored = await plain_client.get(raftkv_namespace + "a")
+    assert stored is not None
+    assert stored.value == b"2"
 
 
 def test_data_survives_stopping_all_nodes_and_killing_all_nodes(
