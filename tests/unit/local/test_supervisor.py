@@ -189,6 +189,7 @@ async def test_a_cancelled_start_leaves_nothing(tmp_path: Path) -> None:
     with pytest.raises(asyncio.CancelledError):
         await task
     assert all(pid is not None and gone(pid) for pid in pids)
+    assert not (tmp_path / "c").exists()
 
 
 @pytest.mark.parametrize("arguments", [[], ["--remove"]])
