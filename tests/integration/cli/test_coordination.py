@@ -385,7 +385,9 @@ def test_a_command_whose_lock_is_lost_gets_sigterm(terminal: Terminal, client: C
 
 
 def test_a_command_that_ignores_sigterm_is_killed_with_its_children(terminal: Terminal, client: Client) -> None:
-    script = f"sleep 1000 & echo $! > inner; {DEAF}"
+    """Both the shell and its child survive SIGTERM, so only SIGKILL after the grace period can end them."""
+    # The child inherits the ignored signal from its start. The shell then sets its own trap.
+    script = f"trap '' TERM; sleep 1000 >&- 2>&- & echo $! > inner; {DEAF}"
     holder = terminal.start("lock", "deaf", "--ttl", "6", "--grace", "4s", "--", "sh", "-c", script)
     wait_for(terminal, "started")
     inner = int(wait_for(terminal, "inner"))
