@@ -18,7 +18,8 @@ from tests.support.waiting import until
 
 PATIENCE_S = 90
 PREFERENCES = {
-    "marionette.port": 0,  # a free one, which Firefox writes into the profile
+    # Firefox chooses a free port, and writes it into the profile.
+    "marionette.port": 0,
     "network.dns.disabled": True,
     "network.trr.mode": 5,
     "network.proxy.type": 0,

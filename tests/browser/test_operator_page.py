@@ -46,7 +46,8 @@ pytestmark = [
 
 NAMES = ("n1", "n2", "n3")
 ALL_IN_CONTACT = re.compile(r"s\. 3 of 3 nodes in contact; a write needs 2\.$")
-CLOCK_ERROR_S = 0.005  # between this process's time of day and the dashboard's
+# This process's time of day and the dashboard's may differ by this much.
+CLOCK_ERROR_S = 0.005
 
 
 class Write(NamedTuple):

@@ -53,7 +53,7 @@ def test_a_fault_by_hand_changes_the_future_and_can_be_undone(page: Page, url: s
 
 
 def test_paxos_under_a_fault_by_hand(page: Page, url: str) -> None:
-    """Without a fault, p1's value tea is chosen. With p1 cut off from the start, p2's value coffee is chosen."""
+    """Without a fault, p1's value tea is chosen. With p1 cut off, p2's value coffee is chosen."""
     page.goto(url)
     page.get_by_role("link", name="Paxos", exact=True).click()
     expect(page.get_by_role("button", name="p2 learns that tea is chosen")).to_be_attached()

@@ -386,7 +386,8 @@ def test_a_command_whose_lock_is_lost_gets_sigterm(terminal: Terminal, client: C
 
 def test_a_command_that_ignores_sigterm_is_killed_with_its_children(terminal: Terminal, client: Client) -> None:
     """Both the shell and its child survive SIGTERM, so only SIGKILL after the grace period can end them."""
-    # The child inherits the ignored signal from its start. The shell then sets its own trap.
+    # The child inherits the ignored signal, and the shell then sets its own trap. The child's output is closed, so that
+    # a surviving child cannot keep `ended` waiting.
     script = f"trap '' TERM; sleep 1000 >&- 2>&- & echo $! > inner; {DEAF}"
     holder = terminal.start("lock", "deaf", "--ttl", "6", "--grace", "4s", "--", "sh", "-c", script)
     wait_for(terminal, "started")

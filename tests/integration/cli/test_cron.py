@@ -102,9 +102,9 @@ def test_a_run_gets_its_variables_and_a_failure_is_recorded_with_the_end_of_stde
     cron.make_due()
     process = cron.start("0 0 1 1 *", script, "--timezone", "Asia/Tokyo", "--owner", "ada")
     (failed,) = cron.runs(1)
-    # Midnight on January 1 in Tokyo is 15:00 on December 31 in UTC.
     assert failed.outcome == "failed"
     assert failed.runner == "ada"
+    # Midnight on January 1 in Tokyo is 15:00 on December 31 in UTC.
     assert f"{failed.scheduled:%m-%d %H}" == "12-31 15"
     assert failed.error.startswith("exit code 3: ...")
     assert failed.error.endswith("\n999\n1000\ndisk is füll")

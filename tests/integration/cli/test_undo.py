@@ -49,8 +49,8 @@ def test_history_says_why_it_ends(run, client, key):
     assert rows == [[str(deleted), "delete", "-"], [str(put), "put", "1", r"a\n\x1b"]]
     assert f"--rev {deleted - 1}." in run("history", key, "--limit=1")[2]
     (event,) = json.loads(run("history", key, "--rev", put, "-o", "json")[1])["events"]
-    # "YQob" is the value in base64.
     assert event["kind"] == "put"
+    # "YQob" is the value in base64.
     assert event["kv"]["value"] == "YQob"
     client.compact(cut := client.put(key + "2", "").revision)
     assert run("history", key) == (0, "", f"The history before revision {cut} has been compacted.\n")

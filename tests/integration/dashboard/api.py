@@ -23,7 +23,8 @@ class Api:
         for name, data in fields.items():
             if isinstance(data, bytes):
                 fields[name] = base64.b64encode(data).decode() if name == "value" else data.hex()
-        query, body = (urlencode(fields), None) if method == "GET" else ("", json.dumps(fields))
+        query = urlencode(fields) if method == "GET" else ""
+        body = None if method == "GET" else json.dumps(fields)
         headers = {"authorization": self._page.fragment.replace("token=", "Bearer ")} | (headers or {})
         with contextlib.closing(http.client.HTTPConnection(self._page.netloc, timeout=60)) as connection:
             connection.request(method, f"/api/{path}?{query}", body, headers)

@@ -19,7 +19,8 @@ from tests.support.kinds import KINDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
-TTL_S = 600  # no renewal updates the page during the test
+# With this TTL, no renewal updates the page during the test.
+TTL_S = 600
 
 
 async def forever(*_: object) -> None:

@@ -25,8 +25,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.failover]
 def shared() -> Iterator[LocalCluster]:
     """One cluster for all tests of this file. At its end, it must have left no child process."""
     before = set(psutil.Process().children())
-    with LocalCluster(3) as three_real_nodes:
-        yield three_real_nodes
+    with LocalCluster(3) as cluster:
+        yield cluster
     assert set(psutil.Process().children()) <= before
 
 

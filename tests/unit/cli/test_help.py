@@ -10,7 +10,8 @@ import pytest
 
 from raftkv.cli import cli
 
-WIDTH = 78  # what click uses of 80 columns
+# click uses this many of a terminal's 80 columns.
+WIDTH = 78
 
 
 def contexts(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[click.Context]:

@@ -63,8 +63,8 @@ def test_a_kill_is_told_to_the_millisecond() -> None:
         (15, "b has a majority and leads term 2"),
         (20, "First write under the new leader: revision 8"),
     ]
-    # The gap lasts from the last write at -3 ms to the first write at 20 ms.
     assert story["title"] == "b took over from a"
+    # The gap lasts from the last write at -3 ms to the first write at 20 ms.
     assert story["gap"] == 23
     assert story["elected"] == 15
     assert [(each["sender"], each["sent"], each["arrived"]) for each in story["flights"]] == [

@@ -138,7 +138,7 @@ async def test_a_cluster_runs_beside_the_users_files_and_is_removed_without_them
 
 
 async def test_links_are_followed_only_in_the_place_of_fixed_folders(tmp_path):
-    """The user has linked parts of the cluster's directory to another disk. All links and files of the user survive.
+    """The user has linked parts of the cluster's directory to another disk. The user's files and these links survive.
 
     raftkv works through links that stand for its folders of fixed names, and removes its own files behind them.
     """

@@ -28,4 +28,6 @@ SUBCLASSES = [each for each in errors.LocalClusterError.__subclasses__() if each
 def test_an_error_keeps_its_class_message_and_attributes(cls: type[Exception]) -> None:
     error = cls(**{name: EXAMPLES[each.annotation] for name, each in inspect.signature(cls).parameters.items()})
     loaded = pickle.loads(pickle.dumps(error))
-    assert (type(loaded), str(loaded), vars(loaded)) == (cls, str(error), vars(error))
+    assert type(loaded) is cls
+    assert str(loaded) == str(error)
+    assert vars(loaded) == vars(error)

@@ -16,7 +16,8 @@ WITHOUT_BASH = {"python -m pip install -c constraints/pinned.txt .", "python tes
 def test_workflows_run_only_our_scripts():
     jobs = [job for path in WORKFLOWS for job in yaml.safe_load(path.read_text())["jobs"].values()]
     commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
-    commands.remove("brew install leveldb")  # what a user of that Python would do
+    # A user of a Python without a LevelDB wheel would run this command too.
+    commands.remove("brew install leveldb")
     assert commands >= WITHOUT_BASH
     commands -= WITHOUT_BASH
     assert commands == {

@@ -101,7 +101,8 @@ def test_a_node_that_may_bootstrap_again() -> None:
     ("offsets", "names"),
     [
         ([(0, 0.1), (0, 0.1), (-5, -4.9)], ("n3",)),
-        ([(60, 60.1)] * 3, None),  # only this machine's clock is wrong
+        # Only this machine's clock is wrong.
+        ([(60, 60.1)] * 3, None),
         ([(0, 0.1), (0, 0.1), (-4, 5)], None),  # a slow answer
     ],
 )

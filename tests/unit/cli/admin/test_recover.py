@@ -76,7 +76,7 @@ def test_several_nodes_and_several_directories(tmp_path: Path, old: Path) -> Non
     shown = run("recover", shorter, old, *options, "--initial-cluster-token", "another one").stdout
     assert shown.startswith(f"Found in {old}, ")
     assert f"{shorter} of node n1, whose log is no newer: index 20, term 1" in shown
-    # The old cluster has no record of its members' directories, so a directory cannot prove that it was one.
+    # Only a directory that is registered for a voter counts, and this old cluster has registered none.
     assert f"{shorter} does not count towards a majority" in shown
     assert "node n2, one of the 3 nodes of a new cluster" in shown
     assert "Run this command for n1, n3 too" in shown

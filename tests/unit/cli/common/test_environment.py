@@ -28,7 +28,8 @@ def found(given: tuple[str, ...] = ("name", "data_dir"), **environment: str) -> 
     [
         ("RAFTKV_INITIALCLUSTER", MEMBERS, "RAFTKV_INITIAL_CLUSTER"),
         ("RAFTKV_INITAL_CLUSTER", "n1", "RAFTKV_INITIAL_CLUSTER"),
-        ("RAFTKV_CLUSTER", MEMBERS, "RAFTKV_INITIAL_CLUSTER"),  # the value tells what it is
+        # Here the value tells which setting was meant.
+        ("RAFTKV_CLUSTER", MEMBERS, "RAFTKV_INITIAL_CLUSTER"),
         ("RAFTKV_INITIAL_CLUSTER_TOKN", "x", "RAFTKV_INITIAL_CLUSTER_TOKEN"),
         ("raftkv_initial_cluster", MEMBERS, "RAFTKV_INITIAL_CLUSTER"),
         ("\ufeffRAFTKV_INITIAL_CLUSTER", MEMBERS, "RAFTKV_INITIAL_CLUSTER"),

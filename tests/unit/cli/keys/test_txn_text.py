@@ -79,7 +79,9 @@ def test_malformed_operations_are_named(line: str) -> None:
 def test_the_three_parts_end_with_an_empty_line_or_the_end() -> None:
     text = b'mod("k") > "0"\n\nput k v\nget k\n\ndel k\n'
     request = read_txn(io.BytesIO(text))
-    assert (len(request.compare), len(request.success), len(request.failure)) == (1, 2, 1)
+    assert len(request.compare) == 1
+    assert len(request.success) == 2
+    assert len(request.failure) == 1
     assert read_txn(io.BytesIO(b"")) == kv_pb2.TxnRequest()
     assert len(read_txn(io.BytesIO(b"\n\r\nget k\r\n")).failure) == 1
 
@@ -108,7 +110,8 @@ def test_a_malformed_escape_is_a_usage_error(escape: str) -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        (b"\nput k --help", "No such option"),  # not the help and the exit code 0, with nothing committed
+        # Showing the help would give the exit code 0, although nothing was committed.
+        (b"\nput k --help", "No such option"),
         (b"\nget k --limit %d" % (1 << 63), "--limit"),
         (b"\nget k --rev %d" % (1 << 63), "--rev"),
         ("\nput k v".encode("utf-16")[:-1], "line 2 is not UTF-16"),

@@ -22,7 +22,8 @@ def test_json_is_as_go_writes_it(capsys: pytest.CaptureFixture[str]) -> None:
     response = kv_pb2.TxnResponse(succeeded=True)
     response.header.cluster_id = 10101560796677756362
     response.header.revision = 18
-    response.header.leader = 7  # our own field: etcdctl shows none
+    # This field is raftkv's own, and is left out because etcdctl does not show it.
+    response.header.leader = 7
     response.responses.add().response_put.header.revision = 18
     get = response.responses.add().response_range
     get.kvs.add(key=b"x", create_revision=15, mod_revision=18, version=3, value=b"k2")
