@@ -169,9 +169,7 @@ def examples_in(folder: Path) -> dict[str, tuple[str, str]]:
 
 
 def test_the_examples_of_a_release_work(version: str, files_of: Callable[[str], Path]) -> None:
-    """Each example that has changed since its release exits cleanly on today's node, with the last line that it had
-    then.
-    """
+    """Each example that has changed since its release exits cleanly on today's node, with the same last line."""
     folder = files_of(version)
     examples = examples_in(folder)
     assert len(examples) >= 10

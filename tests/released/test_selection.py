@@ -70,9 +70,7 @@ def test_a_test_is_judged_with_what_it_uses(tmp_path, fixtures, body, reason):
 
 
 def test_only_what_a_test_does_makes_it_another_one(tmp_path):
-    """Marks, annotations, docstrings and unused helpers leave the fingerprint alone. A change to a used helper does
-    not.
-    """
+    """Marks, annotations, docstrings and unused helpers do not change the fingerprint, but a used helper does."""
     reworded = '@pytest.mark.slow\ndef test_it(raftkv_client: object):\n    """Why."""\n    write(raftkv_client)\n'
     original = verdict(tmp_path / "a", TEST).fingerprint
     assert verdict(tmp_path / "b", reworded, KIT.replace("context.of", "context.at")).fingerprint == original

@@ -161,9 +161,7 @@ def check_use(client: Client, endpoints: Sequence[str], version: str) -> None:
 
 
 def check_scrub(nodes: Nodes) -> None:
-    """Wait until the background check of the state gives the same digest on all nodes, and check that none found
-    damage.
-    """
+    """Wait until the state's background check gives one digest on all nodes, and assert that none found damage."""
 
     def last_passes() -> set[tuple[int, str] | None]:
         passes = [facts(nodes, name, "scrub_finished") for name in nodes.names]
@@ -269,9 +267,7 @@ def test_a_job_group_has_its_states_controls_and_histories(upgraded: tuple[Clien
 
 
 def test_celery_beat_continues_from_its_last_runs(upgraded: tuple[Client, Any]) -> None:
-    """The release has run `hourly` once on request. A second request adds to that history, and keeps the schedule's
-    record.
-    """
+    """The release has run `hourly` once on request. A second request adds to the history, and keeps the schedule."""
     client, seen = upgraded
     with program_with_adapters.beat(client) as scheduler:
         recipes.Jobs(client).run_now("beat/hourly")

@@ -278,8 +278,9 @@ async def test_a_restart_beside_a_full_disk_only_delays_puts(virtual, place):
     "settings", [{}, {"snapshot_entries": 5, "snapshot_catchup_entries": 1}], ids=["log", "compacted"]
 )
 async def test_an_exhausted_node_stands_in_if_its_backlog_fits(virtual, settings):
-    """A follower with 55 MiB free has missed 10 MiB. It takes them when the other follower crashes, so a delete
-    commits.
+    """A follower with 55 MiB free has missed 10 MiB.
+
+    It takes them when the other follower crashes, so a delete commits.
 
     With the second settings, the leader would normally have compacted those entries out of its log.
     """

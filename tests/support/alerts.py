@@ -1,5 +1,6 @@
-"""The Prometheus alert rules that raftkv ships. `ALERTS` has them by name, and `ALERT_OF` names the alert for each
-condition that a node can report.
+"""The Prometheus alert rules that raftkv ships.
+
+`ALERTS` has them by name, and `ALERT_OF` names the alert for each condition that a node can report.
 """
 
 from __future__ import annotations

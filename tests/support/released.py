@@ -29,8 +29,9 @@ WITH_ADAPTERS = RELEASED[RELEASED.index("0.4.0") :]
 
 
 def as_params(versions: list[str]) -> list[Any]:
-    """Return the versions as parameters of a test. All but the oldest and the newest get the mark `full`, so that a
-    release does not make the gate slower.
+    """Return the versions as parameters of a test.
+
+    All but the oldest and the newest get the mark `full`, so that a release does not make the gate slower.
     """
     full_only = versions[1:-1]
     return [pytest.param(each, marks=pytest.mark.full if each in full_only else ()) for each in versions]

@@ -265,9 +265,7 @@ async def test_a_buffered_write_is_not_undone(client: AsyncClient, other: AsyncC
 async def test_an_attempt_takes_124_operations(
     client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch, is_repeated: bool
 ) -> None:
-    """A function may buffer 124 writes. With the recipe's own operations, they fit etcd's limit of 128, even in a
-    retry.
-    """
+    """A function may buffer 124 writes. With the recipe's own operations, even a retry fits etcd's limit of 128."""
 
     @once(client, key="id", name="import", keep=None)
     async def write(id: int) -> None:

@@ -97,10 +97,7 @@ def test_a_candidate_must_have_kept_its_key() -> None:
 
 
 def test_neither_a_warning_nor_the_error_of_another_program_reports_an_outage() -> None:
-    """ "lock" has raised an error and "leader" has logged one, but "saga" has logged only a warning.
-
-    "watch" need not report an outage, because the manual says that a watch resumes by itself.
-    """
+    """The worker "lock" has raised an error and "leader" has logged one, but "saga" has logged only a warning."""
     events = [
         Event(6, 7, Kind.RAISED, "lock", "LockLost()"),
         Event(6, 7, Kind.ERROR, "", "leader task 'app/leader' cannot reach the cluster"),

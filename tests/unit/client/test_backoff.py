@@ -120,8 +120,9 @@ async def test_streams_resume_although_calls_are_not_retried(virtual, refused, m
 
 
 async def test_a_long_backoff_costs_no_lease(virtual, refused):
-    """A pause of 30 s would end the lease, which `renew` checks. The client shortens it, but still tries only a few
-    times.
+    """A pause of 30 s would end the lease, which `renew` checks.
+
+    The client shortens it, but still tries only a few times.
     """
     assert len(await pauses_of(virtual, refused, "LeaseKeepAlive", GENTLE)) < 5
 
@@ -168,8 +169,9 @@ async def test_a_clone_with_a_long_backoff_does_not_block_the_others(virtual, re
 
 
 async def test_a_long_backoff_before_a_session_does_not_block_the_others(virtual):
-    """The nodes are cut off from each other, so the clone's put cannot open a session. Later calls must not inherit its
-    pause.
+    """The nodes are cut off from each other, so the clone's put cannot open a session.
+
+    Later calls must not inherit its pause.
     """
     await virtual.start(3)
     async with virtual.client() as client:

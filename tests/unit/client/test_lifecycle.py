@@ -129,8 +129,9 @@ def test_a_client_gives_up_on_a_silent_cluster_but_not_for_a_blocked_loop():
 
 
 def test_a_shutdown_lasts_from_the_last_cancellation_and_leaves_nothing_to_the_next():
-    """A shutdown ends SHUTDOWN_MAX_S after the last cancellation. The next starts without silence, and with a short
-    pause.
+    """A shutdown ends SHUTDOWN_MAX_S after the last cancellation.
+
+    The next starts without silence, and with a short pause.
     """
     timing = ShutdownTiming()
     timing.on_cancelled(0.0)

@@ -151,8 +151,9 @@ async def test_a_node_at_the_end_of_a_slow_line_is_given_time(
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
     delay_s: float,
 ) -> None:
-    """Its responses take longer than a node on a fast line may stay silent. The client must adapt, and not give up on
-    it.
+    """Its responses take longer than a node on a fast line may stay silent.
+
+    The client must adapt, and not give up on it.
     """
     proxy = await make_proxy(nodes_of(fake_cluster)[0])
     client = make_client(proxy)

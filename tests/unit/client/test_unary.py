@@ -570,8 +570,10 @@ async def test_closing_ends_everything(fake_cluster, make_client):
 
 @pytest.mark.parametrize("during", ["attempt", "pause"])
 async def test_a_call_that_ends_with_its_client_counts_all_attempts(fake_cluster, make_client, during):
-    """The node refuses the write twice. It holds up the third attempt, or refuses that too and demands a pause of 1 s.
-    The client is closed during that attempt or pause, and only the attempt may have been executed.
+    """The node refuses the write twice.
+
+    It holds up the third attempt, or refuses that too and demands a pause of 1 s. The client is closed during that
+    attempt or pause, and only the attempt may have been executed.
     """
     node = fake_cluster.nodes[0]
     client = make_client(node, retry=Retry(backoff_initial_s=0.001, backoff_max_s=0.001))
@@ -834,8 +836,9 @@ async def test_a_frozen_follower_does_not_get_the_writes_that_follow(fake_cluste
 
 
 async def test_a_slow_node_that_answers_its_probe_is_no_suspect(fake_cluster, make_client):
-    """Each write takes 1 s, so the client probes its node with health checks. The node answers them, and keeps the
-    writes.
+    """Each write takes 1 s, so the client probes its node with health checks.
+
+    The node answers them, and keeps the writes.
     """
     client = make_client()
     await settled(client)
@@ -893,8 +896,9 @@ async def test_no_stream_outlives_its_client_or_its_connection(fake_cluster, mak
 
 
 async def test_a_node_that_says_it_is_stopping_gets_no_more(fake_cluster, make_client):
-    """The writer counts the first write and the one that it has refused. That one and all later ones go to another
-    node.
+    """The writer counts the first write and the one that it has refused.
+
+    That one and all later ones go to another node.
     """
     client = make_client()
     await settled(client)

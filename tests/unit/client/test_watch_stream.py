@@ -289,8 +289,10 @@ async def test_tasks_that_read_one_watch_together_miss_nothing(node: WatchedNode
 async def test_a_silent_watch_on_etcd_is_reopened_only_if_it_can_be_probed(
     make_client: MakeClient, version: str, has_health: bool, is_reopened: bool
 ) -> None:
-    """The fake never answers a request for progress. The client relies on those only from etcd 3.5.13 on, and not
-    through etcd's proxy, which it recognizes by the missing health service.
+    """The fake never answers a request for progress.
+
+    The client relies on those only from etcd 3.5.13 on, and not through etcd's proxy, which it recognizes by the
+    missing health service.
     """
     etcd = WatchedNode(FakeCluster(), 1)
     etcd.has_health = has_health

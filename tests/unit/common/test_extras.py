@@ -68,8 +68,9 @@ def test_install_by_name_is_recommended_nowhere() -> None:
 def test_missing_extra_is_named_with_a_command_for_the_checkout(
     missing: str, code: str, problem: str, extra: str, tmp_path: Path
 ) -> None:
-    """`code` runs in a process in which the package `missing` cannot be imported. The error names the `extra` to
-    install.
+    """`code` runs in a process in which the package `missing` cannot be imported.
+
+    The error names the `extra` to install.
     """
     program = f"import sys; sys.modules[{missing!r}] = None\nimport raftkv\nfrom raftkv.cli import main\n{code}"
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, timeout=60)

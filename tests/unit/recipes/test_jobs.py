@@ -400,7 +400,7 @@ async def test_a_run_that_exceeds_its_time_limit_blocks_no_other(deployment, is_
 
 @pytest.mark.parametrize("step", ["_claim", "next_run"])
 async def test_a_run_that_has_not_begun_is_given_back(deployment, monkeypatch, step):
-    """ "a" is stopped after it has claimed second 10, but before its work begins. "b" then runs that time.
+    """The process "a" stops after it has claimed second 10, but before its work begins. "b" then runs that time.
 
     `step` is the method of the leader's loop after which the stop comes.
     """

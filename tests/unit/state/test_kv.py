@@ -363,8 +363,9 @@ def test_member_attributes_replace_each_other_by_id(kv: Driver) -> None:
 
 
 def test_a_range_can_be_given_up_before_it_costs(kv: Driver) -> None:
-    """A read raises `TooMuchWork` beyond `cost_max`. Reading ten keys from the store costs a seek and at least ten
-    units.
+    """A read raises `TooMuchWork` beyond `cost_max`.
+
+    Reading ten keys from the store costs a seek and at least ten units.
     """
     for number in range(10):
         kv.put(b"%d" % number)

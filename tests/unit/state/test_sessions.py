@@ -623,8 +623,9 @@ def test_the_groups_of_an_entry_share_the_numbering_of_sessions() -> None:
 
 
 def test_all_versions_grant_the_same_time_to_live() -> None:
-    """The default, least and greatest TTL are fixed. They are part of the state, so replicas of two versions must
-    agree.
+    """The default, least and greatest TTL are fixed.
+
+    They are part of the state, so replicas of two versions must agree.
     """
     opened = Driver().apply(SessionOpen(), SessionOpen(ttl_ms=1), SessionOpen(ttl_ms=2**62))
     assert [each.ttl_ms for each in opened] == [3_600_000, 10_000, 86_400_000]

@@ -237,8 +237,9 @@ def test_many_large_results_of_one_entry_do_not_stay_in_memory(monkeypatch: pyte
 
 
 def test_a_user_who_takes_over_a_session_does_not_get_its_keys() -> None:
-    """An anonymous call's stored answer holds a key. A user without rights retries the call, and the answer is
-    withheld.
+    """An anonymous call's stored answer holds a key.
+
+    A user without rights retries the call, and the answer is withheld.
     """
     kv = filled(1)
     call = in_session(kv.call(SessionOpen()).session, 1, DeleteRangeRequest(**K, prev_kv=True))

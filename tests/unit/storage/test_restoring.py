@@ -317,8 +317,9 @@ else:
 
 @pytest.mark.parametrize(("user", "mode", "needed"), [(12345, 0o750, 0o600), (0, 0o2770, 0o060)])
 def test_a_prepared_directory_keeps_its_user(tmp_path: Path, file: Path, user: int, mode: int, needed: int) -> None:
-    """An empty directory has the owner `user` and `mode`. All restored files get its owner and group, and the bits
-    `needed`.
+    """An empty directory has the owner `user` and `mode`.
+
+    All restored files get its owner and group, and the bits `needed`.
 
     Only root can give the directory away. For another user, the test checks only the owner's bits.
     """

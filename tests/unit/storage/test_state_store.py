@@ -107,8 +107,9 @@ def test_sync_while_log_files_come_and_go(tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("lost", [1, 40, 500, 2_000, 1 << 20])
 def test_an_unsynced_end_may_be_lost(tmp_path: Path, lost: int) -> None:
-    """Cutting `lost` bytes off the log file loses the last writes. Only the largest cut removes the whole file's
-    content.
+    """Cutting `lost` bytes off the log file loses the last writes.
+
+    Only the largest cut removes the whole file's content.
     """
     store = StateStore.open(tmp_path / "state-1", create=True)
     write_numbers(store, 0, 20)
@@ -386,8 +387,9 @@ def test_compaction_gives_back_what_was_deleted_before_it_was_in_any_table(
 
 
 def test_closing_waits_for_one_part_of_a_compaction(tmp_path: Path) -> None:
-    """A state is closed while another thread compacts it in parts. That thread ends without an error, and no key is
-    lost.
+    """A state is closed while another thread compacts it in parts.
+
+    That thread ends without an error, and no key is lost.
     """
     path = tmp_path / "state-1"
     store = StateStore.open(path, create=True)
@@ -508,8 +510,9 @@ def test_a_failed_compaction_is_a_failed_write_and_stops_all_further_ones(tmp_pa
 
 
 def test_a_database_is_never_freed_after_a_failed_write(tmp_path: Path) -> None:
-    """The engine keeps its handle alive for ever. Freeing it would close LevelDB, and write what is left in its
-    buffers.
+    """The engine keeps its handle alive for ever.
+
+    Freeing it would close LevelDB, and write what is left in its buffers.
     """
 
     class Handle: ...
