@@ -47,11 +47,18 @@ def test_every_named_test_is_there_and_mutants_are_where_it_says_so() -> None:
         text = (ROOT / "tests" / f"{path}.py").read_text()
         assert is_defined(text, name), f"{path}.py has no {name}"
         if not name.rpartition("::")[2].startswith("test_"):
-            checks = text[text.index("CHECKS") :].split("]\n", 1)[0]
+            checks = text[text.index("\nCHECKS") :].split("]\n", 1)[0]
             assert f"    {name},\n" in checks, f"{path}.py runs no {name}"
         if mutated:
-            mutants = text[text.index("MUTANTS") :]
+            mutants = text[text.index("\nMUTANTS") :]
             assert re.search(rf", {name}\),?$", mutants, re.MULTILINE), f"{path}.py has no mutant for {name}"
+
+
+def test_the_model_tests_of_the_contributors_page_exist() -> None:
+    models = NAMED.findall((ROOT / "docs" / "internals" / "contributing.md").read_text())
+    assert models
+    for path, name, _ in models:
+        assert is_defined((ROOT / "tests" / f"{path}.py").read_text(), name), f"{path}.py has no {name}"
 
 
 def test_every_number_is_one_rule_or_is_listed_as_unused() -> None:
