@@ -2,6 +2,7 @@
 
 A rule has an ID such as R3. Its tests are listed as `path.py::name`. A name without `test_` is a check that its file
 must list in `CHECKS`. A ° after it claims that the file's table `MUTANTS` has a bug that this check must find.
+contributing.md names its model tests in the same way.
 """
 
 from __future__ import annotations
