@@ -1,4 +1,8 @@
-"""Nodes with --rejoin, and ways to damage their files."""
+"""Real nodes that run with --rejoin, a record of the writes that they have acknowledged, and ways to damage their
+files.
+
+Nothing is faked. The nodes are processes on loopback, and the damage is done to their real data directories.
+"""
 
 import os
 import shutil
@@ -9,21 +13,26 @@ from tests.support.waiting import until
 from tests.unit.storage.stores import cut, flip
 
 FLAGS = ("--rejoin", *OFTEN)
+"""The default flags. `OFTEN` makes a node compact its Raft log after every 20 entries."""
 HARMS = {
     "flipped": lambda path: flip(path, path.stat().st_size // 2),
     "truncated": lambda path: cut(path, path.stat().st_size // 2),
     "emptied": lambda path: path.write_bytes(b""),
     "deleted": lambda path: shutil.rmtree(path) if path.is_dir() else path.unlink(),
 }
+"""Ways to damage a file. Only "deleted" also works on a directory."""
 
 
-class Site:
-    """Nodes, and every write that they have acknowledged."""
+class NodesWithWrites:
+    """Starts the processes of `nodes`, writes through them, and remembers every acknowledged write in `written`."""
 
     def __init__(self, nodes):
-        self.nodes, self.written, self.flags = nodes, {}, {}
+        self.nodes = nodes
+        self.written = {}
+        self.flags = {}
 
     def start(self, *names, flags=FLAGS):
+        """Start nodes. Each node keeps the flags of its first start."""
         for name in names:
             self.nodes.start(name, *self.flags.setdefault(name, flags))
 
@@ -31,6 +40,7 @@ class Site:
         return raftkv.Client([self.nodes.client[name] for name in names], discover="none", timeout=timeout)
 
     def write(self, name, count=30):
+        """Put `count` new keys (k/00000, k/00001, ...) with 300 random bytes each through the node `name`."""
         with self.client(name) as client:
             for _ in range(count):
                 key, value = f"k/{len(self.written):05}", os.urandom(300)
@@ -38,12 +48,17 @@ class Site:
                 self.written[key.encode()] = value
 
     def form(self):
+        """Start the founding members, and wait until all of them vote."""
         self.start(*self.nodes.names)
         with self.client(*self.nodes.names) as client:
             wait_voters(client, len(self.nodes.names))
 
     def fill_and_kill(self, name):
-        """Leave tables, write-ahead logs and manifests with several edits, and a Raft log that has been compacted."""
+        """Write 90 keys through the node, and then kill it.
+
+        The node is restarted and defragmented in between. It therefore leaves tables, write-ahead logs, manifests with
+        several edits, and a Raft log that has been compacted.
+        """
         self.write(name)
         self.nodes.stop(name)
         self.start(name)
@@ -54,16 +69,23 @@ class Site:
         self.nodes.kill(name)
 
     def harm(self, name, pattern="log/CURRENT", harm="deleted"):
+        """Apply one of `HARMS` to the largest file in the node's data directory that matches `pattern`."""
         HARMS[harm](max((self.nodes.directory / name).glob(pattern), key=lambda path: path.stat().st_size))
 
     def copies(self, name):
+        """Return the folders in which the node has preserved data that it gave up."""
         return sorted((self.nodes.directory / name).glob("preserved-*"))
 
     def files(self, name):
+        """Return the content of every file in the node's data directory."""
         return {path: path.read_bytes() for path in (self.nodes.directory / name).rglob("*") if path.is_file()}
 
     def assert_whole(self, name, voters=3):
-        """The node has every write, and votes. It is started again if it exits, as by a service manager."""
+        """Wait until the node serves every acknowledged write and the cluster has `voters` voters.
+
+        Then assert that no writes are reported as lost. If the node exits meanwhile, it is started again, as by a
+        service manager.
+        """
 
         def has_all():
             if self.nodes.processes[name].poll() is not None:

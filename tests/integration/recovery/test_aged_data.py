@@ -1,6 +1,11 @@
-"""Remedies and the manual's procedures on data of a real size, with the default timeout.
+"""The remedies of `raftkv doctor` and the manual's procedures work on data of a real size, with the default timeout.
 
-Each step is killed once while it works, and is then repeated.
+The fixture `operator` starts three real nodes, n1 to n3, with the data directories `tmp_path/NAME`, and writes the keys
+job/0 to job/124 1,280 times each. Every command that is seen at work is killed once and then repeated.
+
+`operator.find(name)` waits until doctor reports that finding. `operator.run(start)` runs the command of the finding's
+remedy that begins with `raftkv START`, and asserts that it succeeds. `operator.compact()` runs the remedy's `compact`
+with the latest revision. `operator.sees_it_clear()` waits until doctor finds no problem.
 """
 
 from __future__ import annotations
@@ -23,11 +28,16 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.full, pytest.mark.timeout(900)]
 
 MANUAL = Path(__file__).parents[3] / "docs" / "operate"
-KEYS, ROUNDS = 125, 1280  # 160,000 changes
+# Each round is one transaction that writes every key, which makes 160,000 changes in all.
+KEYS = 125
+ROUNDS = 1280
 
 
 class InterruptedOperator(Operator):
-    """Runs each command in a process. One that is seen at work is killed, and run again."""
+    """Runs each command except `doctor` in a process, kills it as soon as it is seen at work, and runs it again.
+
+    `killed` collects the first word of each command that was killed.
+    """
 
     def __init__(self, nodes):
         super().__init__(nodes.endpoints, lambda condition: until(condition, timeout_s=200))
@@ -46,6 +56,7 @@ class InterruptedOperator(Operator):
             finally:
                 first.kill()
             out, error = first.communicate()
+        # A command that has finished before the kill is not repeated.
         if first.returncode >= 0:
             return first.returncode, out, error
         self.killed.add(words[0])
@@ -58,10 +69,12 @@ class InterruptedOperator(Operator):
         return out
 
     def _unfinished_files(self):
+        """Return the files that show a restore, a recovery or a backup at work."""
         patterns = ("*restoring-*/state-1", "*/*restoring-*/state-1", "*backup?*")
         return {path for pattern in patterns for path in self.nodes.directory.glob(pattern)}
 
     def _is_busy(self):
+        """Return whether n1 reports the progress of a long operation, such as a compaction or a defragmentation."""
         code, text = http(self.endpoints[0], "/v3/maintenance/status", {})
         return code == 200 and json.loads(text).get("progress")
 
@@ -79,6 +92,7 @@ def stop(nodes):
 
 
 def check_data(nodes):
+    """Assert that every node has the last key and accepts a write."""
     for endpoint in nodes.endpoints:
         with raftkv.Client(endpoint, timeout=120, discover="none") as client:
             assert client.get(f"job/{KEYS - 1}").text == "running"
@@ -98,14 +112,17 @@ def operator(tmp_path):
 
 
 def raise_nospace(operator):
+    """Raise the NOSPACE alarm by hand, and wait until doctor reports it."""
     with raftkv.Client(operator.endpoints, timeout=120) as client:
         client.maintenance.arm(raftkv.Alarm(0, "NOSPACE"))
     operator.find("nospace")
 
 
 def test_doctors_remedies_for_space(operator):
+    """The remedies for `disk_low` and for `nospace` succeed, and each succeeds again when it is repeated."""
     raise_nospace(operator)
     for _ in range(2):
+        # The disk is not really low, so the test takes the remedy from doctor's table.
         operator.finding = {"remedy": CONDITIONS["disk_low"].remedy}
         operator.compact()
         operator.run("defrag")
@@ -119,9 +136,14 @@ def test_doctors_remedies_for_space(operator):
 
 
 def test_the_manuals_procedures_for_comparing_and_for_a_full_database(operator):
+    """All three nodes print the same hash, and the manual's commands for a full database can be run twice."""
     hashes = operator.succeeds("endpoint", "hashkv", "--cluster", f"--rev={ROUNDS}").splitlines()
-    assert (len(hashes), len({line.rpartition(", ")[2] for line in hashes})) == (3, 1)
+    # Each line is "ENDPOINT, HASH".
+    assert len(hashes) == 3
+    assert len({line.rpartition(", ")[2] for line in hashes}) == 1
+
     raise_nospace(operator)
+    # The manual's script computes $rev in its first line, and then compacts, defragments and disarms the alarm.
     steps = (MANUAL / "disk-space.md").read_text().partition("```sh\nrev=")[2].partition("```")[0].splitlines()[1:]
     assert len(steps) == 3
     for _ in range(2):
@@ -135,11 +157,14 @@ def test_the_manuals_procedures_for_comparing_and_for_a_full_database(operator):
 
 
 def test_the_manuals_procedures_for_lost_disks(operator, tmp_path):
-    nodes, backup = operator.nodes, tmp_path / "backup"
+    """The data survives the replacement of one member, a recovery from the last disk, and a restore of a backup."""
+    nodes = operator.nodes
+    backup = tmp_path / "backup"
     members = "--initial-cluster=" + ",".join(f"{name}={nodes.peer[name]}" for name in nodes.names)
     operator.succeeds("snapshot", "save", backup, "--overwrite")
     operator.succeeds("snapshot", "status", backup)
 
+    # One disk is lost, and doctor's remedy replaces that member.
     nodes.kill("n3")
     shutil.rmtree(tmp_path / "n3")
     nodes.start("n3")
@@ -148,10 +173,12 @@ def test_the_manuals_procedures_for_lost_disks(operator, tmp_path):
     operator.run("member replace")
     operator.sees_it_clear()
 
+    # Two disks are lost. The cluster is rebuilt from n1's directory, and then once more from the backup.
     stop(nodes)
     for name in ("n2", "n3"):
         shutil.rmtree(tmp_path / name)
     for command in (("recover", tmp_path / "n1"), ("snapshot", "restore", backup)):
+        # The command runs twice for n1, because an operator must be able to repeat it.
         for name in ("n1", *nodes.names):
             operator.succeeds(*command, "--replace", f"--name={name}", f"--data-dir={tmp_path / name}", members)
         start(nodes)

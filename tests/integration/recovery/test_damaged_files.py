@@ -1,4 +1,9 @@
-"""Damaged and missing files of real nodes. Where a message names a way out, the test takes it."""
+"""Damaged and missing files of real nodes. Where a message names a way out, the test takes it.
+
+`Nodes(tmp_path, count)` reserves addresses for nodes whose data directories are `tmp_path/NAME`, and starts none.
+`nodes.refusal(name)` starts a node, asserts that it exits with code 1, and returns its log. `ask_raftkv(endpoint, ...)`
+runs a command and returns its exit code, stdout and stderr. `flip(file, offset)` flips one bit.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +22,7 @@ pytestmark = pytest.mark.integration
 
 
 def check_serves(nodes: Nodes, value: str, before: bytes | None) -> None:
+    """Assert that the key k has the value `before`, and then write `value` to it."""
     with raftkv.Client(nodes.endpoints, timeout=30) as client:
         found = client.get("k")
         assert (found and found.value) == before
@@ -24,6 +30,10 @@ def check_serves(nodes: Nodes, value: str, before: bytes | None) -> None:
 
 
 def test_a_single_node_survives_damage_to_its_identity(tmp_path: Path) -> None:
+    """The file `store` identifies the data directory, and `store.spare` is its copy.
+
+    The node repairs one damaged file by itself. If both are damaged, `raftkv recover` saves the data.
+    """
     data = tmp_path / "n1"
     with Nodes(tmp_path, 1) as nodes:
         nodes.start("n1")
@@ -44,6 +54,7 @@ def test_a_single_node_survives_damage_to_its_identity(tmp_path: Path) -> None:
 
 
 def test_a_node_without_data_gives_no_backup(tmp_path: Path) -> None:
+    """One founder of two has no data until the other starts. It must not overwrite a good backup with an empty one."""
     backup = tmp_path / "backup"
     backup.write_text("last night's")
     save = ("snapshot", "save", backup, "--overwrite")
@@ -51,7 +62,8 @@ def test_a_node_without_data_gives_no_backup(tmp_path: Path) -> None:
         nodes.start("n1")
         nodes.wait_logged("n1", "node_started")
         code, _, error = ask_raftkv(nodes.client["n1"], *save)
-        assert (code, "no data yet; save the backup from another node" in error) == (1, True), error
+        assert code == 1, error
+        assert "no data yet; save the backup from another node" in error, error
         assert backup.read_text() == "last night's"
         nodes.start("n2")
         with raftkv.Client([nodes.client["n2"]], timeout=30) as client:
@@ -61,6 +73,10 @@ def test_a_node_without_data_gives_no_backup(tmp_path: Path) -> None:
 
 
 def test_a_link_to_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
+    """The data directory is a dangling link. A node, a recovery and a restore each refuse to create its target.
+
+    Each of them works once the operator has created the directory that the message names.
+    """
     link, disk, old, backup = (tmp_path / name for name in ("n1", "disk", "old", "backup"))
     link.symlink_to(disk / "raftkv")
 
@@ -71,7 +87,8 @@ def test_a_link_to_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
         Path(advice[1]).mkdir(parents=True)
 
     with Nodes(tmp_path, 1) as nodes:
-        follow_advice(nodes.refusal("n1"))  # with exit code 1, so that a service manager tries again
+        # The exit code is 1, so that a service manager tries again.
+        follow_advice(nodes.refusal("n1"))
         nodes.start("n1")
         check_serves(nodes, "v", None)
         with raftkv.Client(nodes.endpoints, timeout=30) as client:

@@ -1,4 +1,13 @@
-"""One of three real nodes is left out of a restore. Each test does what `raftkv doctor` then advises."""
+"""One of three real nodes is left out of a restore. Each test does what `raftkv doctor` then advises.
+
+`site` is the nodes n1 to n3, which hold k=old. `site.up` starts nodes, `site.down` kills them (all by default), and
+`site.put` and `site.get` go through the node that they name. `site.restore` replaces a node's data with a backup, which
+raises its revision by 1,000,000,000. `site.wait_healthy` waits until the named nodes are the voters.
+
+`Operator(endpoints)` runs doctor. `find(name)` waits for a finding and returns it, and `findings` holds all findings of
+the last run. `is_told(text)` asserts that the found remedy has the text, and `run(start)` runs the remedy's command
+that begins with `raftkv START`. `sees_it_clear()` waits until doctor finds no problem.
+"""
 
 import pytest
 
@@ -46,6 +55,7 @@ def wait_for_sole_finding(operator, name):
 
 
 def test_a_forgotten_node_that_runs_first_is_named_and_stopping_it_helps(site, backup):
+    """The restored n1 and n2 wait while n3 runs with the old data. Once n3 stops, they serve the backup's data."""
     site.up("n3")
     restore_and_start(site, backup, "n1", "n2")
 
@@ -65,6 +75,7 @@ def test_a_forgotten_node_that_runs_first_is_named_and_stopping_it_helps(site, b
 
 
 def test_a_forgotten_founding_member_has_to_be_restored(site, backup):
+    """If the forgotten node is n1, the first founder, doctor says that stopping it is not enough."""
     site.up("n1")
     restore_and_start(site, backup, "n2", "n3")
     operator = Operator(site.endpoints)
@@ -78,6 +89,7 @@ def test_a_forgotten_founding_member_has_to_be_restored(site, backup):
 
 
 def test_a_forgotten_node_that_starts_later_is_named_and_replaced(site, backup):
+    """n1 and n2 have formed the restored cluster before n3 starts with its old data. `member replace` brings n3 in."""
     restore_and_start(site, backup, "n1", "n2")
     site.put("n1", "formed", "without n3")
     until(lambda: sum("clientURLs" in member for member in site.members("n1")) == 2, "the addresses of n1 and n2")
@@ -126,6 +138,7 @@ def test_a_forgotten_node_with_a_higher_revision_calls_for_a_larger_bump(site, b
 
     remedy = wait_for_advice(Operator(site.endpoints), ["n3"], "Stop n1, n2 first, because they would issue revisions")
 
+    # The restore of the later backup has raised n3's revision once more.
     assert f"--bump-revision that takes them well beyond revision {used_revision + 1_000_000_000}" in remedy
 
 

@@ -1,4 +1,20 @@
-"""Restores, second bootstraps and rollbacks beside surviving data. Each test follows the advice in the node's log."""
+"""Restores, second bootstraps and rollbacks beside surviving data. Each test follows the advice in the node's log.
+
+`site` is three real nodes, n1 to n3, that hold k=old. A fourth, n4, may join. `up` starts nodes with an empty log file,
+`down` kills them (all by default), and `put`, `get`, `run` (a command) and `call` (the HTTP gateway) go to the node
+that they name first. `save` takes a backup, and `restore` replaces one node's data with it. A node that gives up its
+data keeps it in a `preserved-*` folder. These methods wait or assert:
+
+`advice(name, event, words)` waits until the node logs that event with `words` in its advice. `assert_serves_nothing`
+asserts that the node refuses even stale reads, because it has "another history". `follow_replace_advice` runs the
+`member replace` that the node advises. `follow_recover_advice` rebuilds all nodes from the named survivors.
+`wait_healthy` waits until the named nodes are the voters. `lost_writes` waits for an alarm, and returns the writes that
+it exports.
+
+`snapshot_volume` copies a node's directory, and `roll_back_volume` puts the copy back so that the node cannot notice.
+`lose_a_write` lets n1 and n2 acknowledge k=acknowledged, and rolls n2 back. It leaves n1 down with the only copy of
+that write, and n2 and n3 running with later="acknowledged too". It returns the lost write's revision.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +33,12 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
+TERM_JUMP = 1000
+"""A candidate that needs the vote of a copied directory skips this many terms. A lower term shows that none did."""
+
 
 def test_a_node_restored_after_an_outage_does_not_set_the_others_back(site: OperatedNodes) -> None:
+    """Only n1 is restored, and it starts first. n2 and n3 keep the newer value, and n1 gets it when it is replaced."""
     backup = site.save("n1", "backup")
     site.put("n1", "k", "new")
     site.down()
@@ -32,7 +52,7 @@ def test_a_node_restored_after_an_outage_does_not_set_the_others_back(site: Oper
     site.follow_replace_advice("n1", at="n2")
     site.wait_healthy(*site.names)
     assert site.get("n1", "k") == b"new"
-    assert site.term("n2") < 1000
+    assert site.term("n2") < TERM_JUMP
     assert any((site.directory / "n1").glob("preserved-*"))
     assert not site.call("n2", "maintenance/alarm").get("alarms"), "the restored directory never took a write"
 
@@ -45,7 +65,8 @@ def test_with_rejoin_a_node_restored_beside_its_cluster_joins_it(site: OperatedN
     site.up("n3", flags=("--rejoin",))
     site.wait_logged("n3", "replica_set_aside")
     site.wait_healthy(*site.names)
-    assert (site.get("n3", "k"), site.term("n1") < 1000) == (b"new", True)
+    assert site.get("n3", "k") == b"new"
+    assert site.term("n1") < TERM_JUMP
 
 
 def test_nodes_restored_from_different_backups_form_no_cluster(site: OperatedNodes) -> None:
@@ -68,6 +89,7 @@ def test_nodes_restored_from_different_backups_form_no_cluster(site: OperatedNod
 
 
 def test_two_restored_nodes_beside_a_running_one_wait_for_a_choice(site: OperatedNodes) -> None:
+    """n1 and n2 are restored while n3 runs with newer data. All three ask the operator, who chooses n3's data."""
     backup = site.save("n1", "backup")
     site.put("n3", "k", "new")
     site.down("n1", "n2")
@@ -89,7 +111,8 @@ def test_a_forgotten_node_keeps_its_data_and_does_not_stop_the_restored_cluster(
         site.restore(name, backup)
     site.up("n1", "n2")
     site.put("n1", "restored", "yes")
-    site.up("n3", flags=("--rejoin",))  # which must not make it give up the earlier history
+    # Even with --rejoin, n3 must not give up the earlier history by itself.
+    site.up("n3", flags=("--rejoin",))
     site.assert_serves_nothing("n3")
     assert site.get("n1", "k") == b"old"
     assert not any((site.directory / "n3").glob("preserved-*"))
@@ -99,7 +122,10 @@ def test_a_forgotten_node_keeps_its_data_and_does_not_stop_the_restored_cluster(
 
 
 def test_a_surviving_majority_wins_against_a_second_bootstrap(site: OperatedNodes) -> None:
-    """n3 and n4 survive as two of the voters n2, n3 and n4. The founders n1 and n2 have lost their disks."""
+    """n3 and n4 survive as two of the voters n2, n3 and n4. The founders n1 and n2 have lost their disks.
+
+    n1 and n2 bootstrap a second cluster, and stop serving when n3 and n4 return. Their write is reported as lost.
+    """
     site.up("n4", flags=("--join", site.client["n1"]))
     site.wait_healthy(*site.names, "n4")
     site.run("n2", "member", "remove", "n1")
@@ -116,7 +142,8 @@ def test_a_surviving_majority_wins_against_a_second_bootstrap(site: OperatedNode
         site.assert_serves_nothing(name)
     site.down()
     site.up("n1", "n2")
-    site.assert_serves_nothing("n1")  # also without the winner in sight
+    # n1 remembers that it has lost, although n3 and n4 are down.
+    site.assert_serves_nothing("n1")
     site.up("n3", "n4")
     site.follow_replace_advice("n2", at="n3")
     site.wait_healthy("n2", "n3", "n4")
@@ -125,6 +152,7 @@ def test_a_surviving_majority_wins_against_a_second_bootstrap(site: OperatedNode
 
 
 def test_a_node_that_was_away_elects_a_member_that_it_has_not_heard_of(site: OperatedNodes) -> None:
+    """While n3 is down, n4 joins and n1 is removed. Then n3 and n4 are the only majority, and only n4 has the log."""
     site.down("n3")
     site.up("n4", flags=("--join", site.client["n2"]))
     until(lambda: any(each.get("name") == "n4" and "isLearner" not in each for each in site.members("n2")))
@@ -137,6 +165,7 @@ def test_a_node_that_was_away_elects_a_member_that_it_has_not_heard_of(site: Ope
 
 
 def test_two_rescued_directories_get_advice_that_needs_no_leader(site: OperatedNodes) -> None:
+    """n1 and n2 start on copies of their directories, and n3 stays down. No leader is there to replace a member."""
     site.get("n2", "k")
     site.down()
     for name in ("n1", "n2"):
@@ -149,9 +178,11 @@ def test_two_rescued_directories_get_advice_that_needs_no_leader(site: OperatedN
 
 
 def test_a_running_node_tells_a_rolled_back_one(site: OperatedNodes) -> None:
+    """n2 is rolled back, which its own files do not show. n1 has seen it in a later term, and says so."""
     snapshot_volume(site, "n2")
     site.wait_healthy(*site.names)
-    for leader in ("n2", "n1"):  # whoever leads, n1 sees n2 in a later term
+    # Whichever node leads at first, one of these moves makes n1 see n2 in a later term.
+    for leader in ("n2", "n1"):
         until(lambda: site.call("n1", "maintenance/status").get("leader"))
         site.run("n1", "move-leader", leader, f"--endpoints={','.join(site.endpoints)}")
         site.put("n2", "k", "new")
@@ -162,31 +193,41 @@ def test_a_running_node_tells_a_rolled_back_one(site: OperatedNodes) -> None:
     assert site.events("n2", "store_lost")
     assert not site.events("n2", "store_copied")
     wait_replaceable(site, "n2")
+    # The advice has the command between backticks.
     site.run("n1", *shlex.split(advice.split("`")[1])[1:])
     site.wait_healthy(*site.names)
 
 
 @pytest.mark.parametrize(("elections", "writes"), [(1, 0), (1, 150), (6, 0)])
 def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: OperatedNodes, elections: int, writes: int) -> None:
-    """After one election the term of the lost write is used again; after more, n1 returns with the highest term."""
+    """n1 returns with a write that the cluster has lost. It raises an alarm, and takes the cluster's data.
+
+    `elections` is the number of terms that n2 forgets. After one, the term of the lost write is used again. After more,
+    n1 returns with the highest term. 150 further `writes` make the others compact their logs, so that n1 meets a
+    snapshot instead of a conflicting entry.
+    """
     revision = lose_a_write(site, elections)
     with raftkv.Client(site.client["n3"], timeout=30) as client:
         for number in range(writes):
             client.put(f"other{number}", "")
-    if writes:  # a restart empties the leader's cache of entries
+    # A restart empties the leader's cache of entries.
+    if writes:
         until(lambda: site.events("n2", "compacted") and site.events("n3", "compacted"))
         site.down()
         site.up("n2", "n3")
         site.put("n3", "other", "")
     site.up("n1")
     assert "acknowledged" in site.lost_writes("n3")
+    # The alarm names a range of revisions that ends with the lost write.
     assert f" to {revision};" in site.run("n3", "alarm", "list")
     site.wait_healthy(*site.names)
-    assert (site.get("n1", "k"), site.get("n1", "later")) == (b"old", b"acknowledged too")
+    assert site.get("n1", "k") == b"old"
+    assert site.get("n1", "later") == b"acknowledged too"
     assert "LOST_WRITES" in site.run("n3", "alarm", "disarm")
 
 
-def test_so_does_a_removed_node_that_has_the_lost_write(site: OperatedNodes) -> None:
+def test_a_removed_node_that_has_a_lost_write_raises_the_alarm(site: OperatedNodes) -> None:
+    """n1 is removed before it returns. It preserves the write, which can still be exported after n1 has joined anew."""
     lose_a_write(site, elections=1)
     site.run("n3", "member", "remove", "n1")
     site.up("n1")
@@ -202,6 +243,10 @@ def test_so_does_a_removed_node_that_has_the_lost_write(site: OperatedNodes) -> 
 
 
 def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: OperatedNodes) -> None:
+    """n1 and n2 give up their data while n3 is down. Although they are empty and a majority, they wait for a state.
+
+    `mark` writes the file that makes a node set its data aside at its next start. The start after that finds no data.
+    """
     cluster_id = int(site.call("n1", "maintenance/status")["header"]["cluster_id"])
     ids = {each["name"]: f"{int(each['ID']):x}" for each in site.members("n1")}
     members = {ids[name]: (name, site.peer[name]) for name in ids}
@@ -218,6 +263,7 @@ def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Oper
 
 
 def test_a_node_joins_under_a_leader_that_knows_no_histories(site: OperatedNodes, release_0_2: Release) -> None:
+    """The leader n2 runs version 0.2, which names no history. The new n4 must not take that for another history."""
     site.down("n2")
     site.command = release_0_2.command
     site.up("n2")
@@ -230,6 +276,7 @@ def test_a_node_joins_under_a_leader_that_knows_no_histories(site: OperatedNodes
 
 
 def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Path, release_0_2: Release) -> None:
+    """The restored n1 runs today's code, and n2 and n3 run version 0.2. They keep their data, and n1 serves nothing."""
     with OperatedNodes(tmp_path) as site:
         site.command = release_0_2.command
         site.up(*site.names)
@@ -244,5 +291,6 @@ def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Pat
         site.up("n1")
         site.command = release_0_2.command
         site.up("n2", "n3")
-        assert (site.get("n2", "k"), site.term("n2") < 1000) == (b"new", True)
+        assert site.get("n2", "k") == b"new"
+        assert site.term("n2") < TERM_JUMP
         site.assert_serves_nothing("n1")

@@ -1,4 +1,10 @@
-"""A directory of an earlier release holds a key that had been deleted. It is found, and nothing spreads it."""
+"""A directory of an earlier release holds a key that had been deleted. It is found, and nothing spreads it.
+
+The nodes are real processes. The scrub, which checks all of a node's data after each start, finds the key.
+`facts(nodes, name, event)` returns a node's log lines of one event. `operator.find(name)` waits for a finding of
+`raftkv doctor`, `operator.run(start)` runs the command of its remedy, and `operator.sees_it_clear(*remaining)` waits
+until doctor finds no other problem.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +24,13 @@ pytestmark = pytest.mark.integration
 
 
 def bring_back(nodes, name):
-    """Write `gone`, and delete it. Then undo the deletion of its entry on one node, as LevelDB's bug does."""
+    """Write `kept` and `gone`, and delete `gone`. Then undo that deletion on one node, as a bug of LevelDB does.
+
+    The state lists each live key under "c" + key, so the function saves that entry and later writes it back.
+    """
 
     def edit(change):
+        """Let the node catch up, stop it, apply `change` to its state, and start it again."""
         with raftkv.Client(nodes.client[name], discover="none", timeout=60) as client:
             client.get("gone")
         nodes.stop(name)
@@ -39,6 +49,7 @@ def bring_back(nodes, name):
 
 
 def scrub_results(endpoint):
+    """Return the result of each member's last scrub, as doctor shows it."""
     return [each["result"] for each in json.loads(ask_raftkv(endpoint, "doctor", "-o", "json")[1])["last_scrub"]]
 
 
@@ -54,6 +65,7 @@ def test_a_sound_majority_repairs_the_node_and_doctor_shows_the_passes(tmp_path)
         until(lambda: b"the same data on n1, n2, n3" in ask_raftkv(nodes.client["n1"], "doctor")[1].encode())
         assert metric(nodes.client["n3"], "raftkv_last_scrub_timestamp_seconds") > 0
         assert "come back" in facts(nodes, "n3", "replica_damaged")[0]["reason"]
+        # The log names no key.
         assert "gone" not in str(facts(nodes, "n3", "replica_damaged"))
         with raftkv.Client(nodes.client["n3"], discover="none", timeout=60) as client:
             assert [item.key for item in client.range("", prefix=True)] == [b"kept"]
@@ -68,10 +80,13 @@ def test_a_single_node_gives_no_backup_and_is_mended_as_doctor_says(tmp_path):
         operator.find("replica_damaged")
         assert scrub_results(nodes.client["n1"]) == ["damaged"]
         code, _, error = operator.ask("snapshot", "save", str(tmp_path / "backup"))
-        assert (code != 0, "damaged" in error, (tmp_path / "backup").exists()) == (True, True, False)
+        assert code != 0
+        assert "damaged" in error
+        assert (tmp_path / "backup").exists() is False
         nodes.stop("n1")
         report = operator.run("recover", OLD_DIR=str(tmp_path / "n1"), NEW_DIR=str(tmp_path / "new"))
         assert "key dropped, because it was deleted or has no value: gone\n" in report
+        # The last line of the report is the command that starts the recovered node.
         nodes.start_as_told("n1", report.splitlines()[-1].split())
         until(lambda: scrub_results(nodes.client["n1"]) == ["sound"])
         with raftkv.Client(nodes.endpoints, timeout=60) as client:

@@ -1,6 +1,12 @@
-"""Two of three nodes are lost for good with their disks; the cluster begins anew with what the third has.
+"""`raftkv recover` begins a new cluster with the data of a node that has survived the loss of a majority.
 
-L1, L7, W3 and X3 over it: nothing that the old cluster gave out is taken for something new.
+No revision, fencing token or session of the old cluster may be taken for a new one (invariants L1, L7, W3 and X3). So a
+recovery raises the revision by `BUMP`, which is 1,000,000,000, and compacts the history.
+
+All nodes are real processes. `offline` runs a command that must succeed, and returns its output. `content` reads all
+keys. `Talk` is a raw session stream, whose `put` takes a key, a session and a sequence number. `check_alike` asserts
+that all nodes have the same hash. `check_goes_on` asserts that the data survives the restart of a lagging follower and
+then of all nodes. `nodes.refusal` returns the log of a start that must fail.
 """
 
 from __future__ import annotations
@@ -25,7 +31,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow]
 
 
-class Old:
+class LostCluster:
     """A cluster that has ended: what it had, and what it had given out."""
 
     def __init__(self, layout: Layout, survivor: str) -> None:
@@ -41,13 +47,14 @@ class Old:
         return self.layout.data(self.survivor)
 
 
-async def lose_a_majority(directory: Path) -> Old:
-    """Writes, a lock and a session; then all nodes die, and the disks of all but the leader are gone."""
+async def lose_a_majority(directory: Path) -> LostCluster:
+    """Run a cluster with writes, a held lock and a session. Then kill it, and delete all disks but the leader's."""
     async with (
         AsyncLocalCluster(3, directory=directory) as cluster,
         AsyncClient(cluster.endpoints, timeout=30) as client,
     ):
-        old = Old(cluster.layout, await cluster.wait_leader())  # it has every write that was answered
+        # The leader has every acknowledged write.
+        old = LostCluster(cluster.layout, await cluster.wait_leader())
         await asyncio.gather(*(client.put(f"k/{number % 70}", str(number)) for number in range(300)))
         lock = await client.lock("job", ttl=60).acquire()
         old.lock = Guard(lock.key, lock.fence)
@@ -65,20 +72,25 @@ async def lose_a_majority(directory: Path) -> Old:
     return old
 
 
-async def check_nothing_comes_twice(client: AsyncClient, endpoint: str, old: Old) -> None:
+async def check_nothing_comes_twice(client: AsyncClient, endpoint: str, old: LostCluster) -> None:
+    """Assert that the new cluster has the old data, and that its revisions, sessions and tokens are all new."""
     found = await content(client)
     assert found == old.content
-    # The lock is held by its token, and the holder may write.
+    # The old holder still has the lock, and may write.
     revision = (await client.put("x", "", guards=[old.lock])).revision
     assert revision > old.revision + BUMP
+    # A watch cannot resume at a revision of the old cluster.
     with pytest.raises(Compacted):
         async with client.watch("k/", prefix=True, start_revision=old.revision) as resumed:
             await asyncio.wait_for(anext(resumed), 60)
+    # The old session is unknown, and a new one gets a higher number.
     talk = Talk(endpoint)
     refused = await talk.put("once", old.session, 2)
-    assert (refused.error.reason, refused.error.executed) == ("SESSION_EXPIRED", "no")
+    assert refused.error.reason == "SESSION_EXPIRED"
+    assert refused.error.executed == "no"
     assert await talk.open() > old.session
     await talk.close()
+    # The next holder gets a higher token, and the old token is refused.
     await client.revoke_lease(old.content[bytes(old.lock.key)].lease)
     async with client.lock("job", ttl=10, timeout=60) as again:
         assert again.fence > old.revision + BUMP > old.lock.token
@@ -93,6 +105,7 @@ async def test_one_node_that_is_left_begins_a_new_cluster(tmp_path: Path) -> Non
     (node,) = (node for node in old.layout.nodes if node.name == old.survivor)
     endpoint = old.layout.client(node)
     with Nodes(tmp_path, 0) as nodes:
+        # The last line of the output is the command that starts the node.
         nodes.start_as_told("new", shlex.split(told.splitlines()[-1]))
         async with AsyncClient([endpoint], timeout=30) as client:
             (member,) = await client.cluster.members()
@@ -103,7 +116,7 @@ async def test_one_node_that_is_left_begins_a_new_cluster(tmp_path: Path) -> Non
 
 @pytest.mark.timeout(300)
 async def test_three_nodes_begin_with_what_one_has(tmp_path: Path) -> None:
-    """Each from the same directory, at the old addresses; they are alike, and go on as any cluster."""
+    """Three nodes are recovered from the same directory, at the old addresses, and form a working cluster."""
     old = await lose_a_majority(tmp_path / "old")
     layout = Layout(tmp_path / "new", old.layout.host, old.layout.nodes)
     members = ",".join(f"{node.name}={layout.peer(node)}" for node in layout.nodes)
@@ -123,11 +136,14 @@ async def test_three_nodes_begin_with_what_one_has(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(300)
 def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
-    """The rows of docs/operate/recovery.md, and what `recover` and the node say, each followed to the letter."""
+    """The test follows each row of docs/operate/recovery.md, and the messages of `recover` and the node, literally."""
     with Nodes(tmp_path, 3) as nodes:
-        n1, n2, old = tmp_path / "n1", tmp_path / "n2", tmp_path / "old"
+        n1 = tmp_path / "n1"
+        n2 = tmp_path / "n2"
+        old = tmp_path / "old"
 
         def write(name: str = "n1") -> int:
+            """Assert that the node has the acknowledged value, write it again, and return the revision."""
             with Client(nodes.client[name], timeout=60) as client:
                 assert client.get("k").text == "acknowledged"
                 return client.put("k", "acknowledged").revision
@@ -137,6 +153,7 @@ def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
             return out + error
 
         def run_as_printed(told: str) -> int:
+            """Start n1 with the command that `recover` has printed, write, and delete n1 again. Return the revision."""
             nodes.start("n1", *shlex.split(told.splitlines()[-1])[2:])
             revision = write()
             nodes.stop("n1")
@@ -149,11 +166,12 @@ def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
             client.put("k", "acknowledged")
             until(lambda: not any(member.is_learner for member in client.cluster.members()), "all vote")
         for name in ("n1", "n2"):
-            write(name)  # it has applied every change of the members
+            # After this write, the node has applied every change of the members.
+            write(name)
         for name in nodes.names:
             nodes.kill(name)
 
-        # A majority of the directories: start their nodes as they are.
+        # A majority of the directories is left, so their nodes can start as they are.
         assert "you can simply restart the nodes" in recover(n1, n2, "--data-dir", tmp_path / "unused")
         nodes.start("n1")
         nodes.start("n2")
@@ -161,7 +179,8 @@ def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
         nodes.kill("n1")
         nodes.kill("n2")
 
-        # Several, but no majority, because one is a copy. The node is started with its old settings at first.
+        # Two directories are left, but one is a copy and does not count. The recovered node refuses its old settings,
+        # and names the flag that it needs.
         n1.rename(old)
         copy = shutil.copytree(n2, tmp_path / "copy")
         told = recover(old, copy, "--data-dir", n1, "--name", "n1")
@@ -173,7 +192,8 @@ def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
         nodes.stop("n1")
         shutil.rmtree(n1)
 
-        # A damaged directory is named alone and salvaged. This is a second recovery, so the numbers go further.
+        # A damaged directory must be named alone and salvaged. This is a second recovery, so it needs a larger bump.
+        # That takes the revision about one BUMP beyond the first recovery.
         (copy / "log" / "CURRENT").write_text("damaged")
         assert "recover from it alone" in recover(old, copy, "--data-dir", n1)
         assert "use --salvage" in recover(copy, "--data-dir", n1)
@@ -181,13 +201,14 @@ def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
         assert "--name: is required" in recover(copy, *again, "--salvage")
         assert run_as_printed(recover(copy, *again, "--salvage", "--name", "n1")) > first + BUMP // 2
 
-        # Then from the others without it, and with a token that keeps the old nodes out.
+        # The sound directory is recovered without the damaged one, and with a token that keeps the old nodes out.
         assert run_as_printed(recover(old, *again, "--initial-cluster-token", "another one")) > first + BUMP // 2
 
 
 def test_an_alarm_comes_back_with_a_backup_and_is_cleared_as_documented(tmp_path: Path) -> None:
     with Nodes(tmp_path, 1) as nodes, Client(nodes.endpoints, timeout=60) as client:
-        endpoint, backup = nodes.client["n1"], str(tmp_path / "backup")
+        endpoint = nodes.client["n1"]
+        backup = str(tmp_path / "backup")
         nodes.start("n1")
         client.put("k", "v")
         http(endpoint, "/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1})

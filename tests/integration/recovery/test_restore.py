@@ -1,6 +1,12 @@
-"""A cluster is lost and begins again with a backup: with real nodes, and clients that live through it.
+"""A cluster of real nodes is lost and begins again with a backup, while its clients keep running.
 
-L1, L7, W3 and X3 over a restore: nothing that the old cluster gave out after the backup is taken for something new.
+No revision, fencing token or session that the old cluster gave out may be taken for a new one (invariants L1, L7, W3
+and X3). So a restore raises the revision by `BUMP`, which is 1,000,000,000, and compacts the history.
+
+`restore(file, layout)` makes the data directories of a cluster, and `content` reads all keys. `Talk` is a raw session
+stream, whose `put` takes a key, a session and a sequence number. `revision_of` asserts that such a put has succeeded.
+`check_alike` asserts that all nodes have the same hash. `check_goes_on` asserts that the data survives the restart of a
+lagging follower and then of all nodes.
 """
 
 from __future__ import annotations
@@ -26,7 +32,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def save(cluster: AsyncLocalCluster, file: Path) -> int:
-    """A backup of the leader, which has applied all that was answered. Returns the revision."""
+    """Save a backup of the leader, which has applied every acknowledged write. Return the backup's revision."""
     leader = cluster.endpoint(await cluster.wait_leader())
     await asyncio.to_thread(run_raftkv, "snapshot", "save", file, "--endpoints", leader, "--timeout=30s", code=0)
     return int(offline("snapshot", "status", file).split(", ")[1])
@@ -34,7 +40,7 @@ async def save(cluster: AsyncLocalCluster, file: Path) -> int:
 
 @asynccontextmanager
 async def holding(cluster: AsyncLocalCluster, name: str, ttl: str) -> AsyncIterator[bytes]:
-    """A process that holds a lock; gives the lock's key."""
+    """Hold a lock in a `raftkv lock` process, and yield the lock's key. The block must make the process lose it."""
     command = [*RAFTKV, "lock", name, "--ttl", ttl, "--endpoints", ",".join(cluster.endpoints)]
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
@@ -51,6 +57,10 @@ async def holding(cluster: AsyncLocalCluster, name: str, ttl: str) -> AsyncItera
 
 @pytest.mark.timeout(400)
 async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Path) -> None:
+    """The backup has one holder of the lock "job" and one session. Another holder and session come after it.
+
+    After the restore, only the first holder may write, both sessions have expired, and no watch can resume.
+    """
     file = tmp_path / "backup"
     async with (
         AsyncLocalCluster(3, directory=tmp_path / "old") as old,
@@ -66,20 +76,23 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
             in_backup = await content(client)
             saved_at = await save(old, file)
             assert saved_at == max(item.mod_revision for item in in_backup.values())
-            first = in_backup[key].create_revision
-            # What the backup knows nothing of.
+            token_in_backup = in_backup[key].create_revision
+            # The backup lacks all that follows: a session, three writes, and the change of the lock's holder.
             lost_session = await talk.open()
             assert revision_of(await talk.put("lost", lost_session, 1))
             assert revision_of(await talk.put("once", kept_session, 2))
             await client.put("k/lost", "")
             await client.revoke_lease(in_backup[key].lease)
         lock = await client.lock("job", ttl=30).acquire()
-        lost = Guard(lock.key, lock.fence)
-        last = (await client.put("under-the-lost-lock", "", guards=[lost])).revision
-        assert first < lost.token < last
+        later_guard = Guard(lock.key, lock.fence)
+        last = (await client.put("under-the-lost-lock", "", guards=[later_guard])).revision
+        assert token_in_backup < later_guard.token < last
+        # The watch has seen the 50 puts and k/lost.
         seen = [await anext(watch) for _ in range(51)]
         assert seen[-1].key == b"k/lost"
-        layout = dataclasses.replace(old.layout, directory=tmp_path / "new")  # at the same addresses
+
+        # The cluster is lost while a write is on its way, and is restored at the same addresses.
+        layout = dataclasses.replace(old.layout, directory=tmp_path / "new")
         await old.pause("all")
         under_way = asyncio.create_task(client.put("under-way", "", timeout=120))
         await old.kill("all")
@@ -94,9 +107,9 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
                 done = {b"under-way"}
             except OutcomeUnknown:
                 done = set()
-            # The lock is held as in the backup, until its lease runs out; who held it later has lost it.
-            assert (await client.put("x", "1", guards=[Guard(key, first)])).revision > saved_at + BUMP
-            for guard in (lost, Guard(key, lost.token)):
+            # The lock is held as in the backup, until its lease runs out. The later holder has lost it.
+            assert (await client.put("x", "1", guards=[Guard(key, token_in_backup)])).revision > saved_at + BUMP
+            for guard in (later_guard, Guard(key, later_guard.token)):
                 with pytest.raises(LockLost):
                     await client.put("x", "2", guards=[guard])
             found = await content(client)
@@ -104,7 +117,7 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
             assert found.items() >= in_backup.items()
             await asyncio.wait_for(lock.lost.wait(), 60)
             assert lock.state is LockState.LOST
-            # Watches: the one that has lived through it, and those that resume anywhere before.
+            # The open watch fails, and so does one that resumes at any revision before the bump.
             with pytest.raises(Compacted):
                 await asyncio.wait_for(anext(watch), 60)
             for revision in (1, saved_at, saved_at + 1, last, saved_at + BUMP - 1):
@@ -112,18 +125,20 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
                     async with client.watch("k/", prefix=True, start_revision=revision) as resumed:
                         await asyncio.wait_for(anext(resumed), 60)
                 assert caught.value.compact_revision == saved_at + BUMP
-            # Sessions: those of the old cluster are unknown, and no new one is taken for one of them.
+            # The sessions of the old cluster are unknown, and a new session gets a higher number.
             talk = Talk(new.endpoints[1])
             for session in (kept_session, lost_session):
                 for seq in (1, 2, 3):
                     refused = await talk.put("once", session, seq)
-                    assert (refused.error.reason, refused.error.executed) == ("SESSION_EXPIRED", "no")
+                    assert refused.error.reason == "SESSION_EXPIRED"
+                    assert refused.error.executed == "no"
             assert await talk.open() > lost_session
             await talk.close()
+            # The next holder gets a higher token than both old ones, which are then refused.
             async with client.lock("job", ttl=10, timeout=60) as again:
-                assert again.fence > saved_at + BUMP > lost.token
+                assert again.fence > saved_at + BUMP > later_guard.token
                 await client.put("x", "3", guards=[again.guard()])
-                for token in (first, lost.token):
+                for token in (token_in_backup, later_guard.token):
                     with pytest.raises(LockLost):
                         await client.put("x", "4", guards=[Guard(key, token)])
             await check_alike(new)
@@ -132,11 +147,14 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
 
 @pytest.mark.timeout(400)
 async def test_a_backup_moves_to_another_cluster_and_from_there_on(tmp_path: Path) -> None:
-    """Three nodes to one, at other addresses and under another token; and the same again from its own backup."""
-    async with AsyncLocalCluster(3) as first, AsyncClient(first.endpoints, timeout=30) as client:
+    """A backup of three nodes is restored as one node, at another address and with another cluster token.
+
+    The backup of that node is then restored in the same way. Each restore adds `BUMP` to the revision.
+    """
+    async with AsyncLocalCluster(3) as token_in_backup, AsyncClient(token_in_backup.endpoints, timeout=30) as client:
         await client.put("a", "1")
         expected = await content(client)
-        revision = await save(first, tmp_path / "backup-0")
+        revision = await save(token_in_backup, tmp_path / "backup-0")
     for number in (1, 2):
         token = ("--initial-cluster-token", f"number {number}")
         free = ports.reserve_free(2, "127.0.0.1")

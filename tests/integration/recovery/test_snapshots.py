@@ -1,5 +1,8 @@
-"""A follower that was away for long, among real processes: it gets what it lacks, and keeps nothing that it does not
-need."""
+"""A real node that lags far behind gets a snapshot. It is sent only what it lacks, and keeps no more than it needs.
+
+With the flags `OFTEN`, a node compacts its Raft log after every 20 entries. `facts(cluster, name, event)` returns a
+node's log lines of one event, in which `bytes` is the size of a snapshot and `sent_bytes` is the part that was sent.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ pytestmark = pytest.mark.integration
 def test_a_follower_that_has_most_of_the_state_gets_the_rest(
     raftkv_cluster_factory: Callable[..., LocalCluster],
 ) -> None:
+    """The follower has 1.2 MB of large values and misses 60 small ones, so under a fifth of the snapshot is sent."""
     cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         for number in range(60):
@@ -32,11 +36,13 @@ def test_a_follower_that_has_most_of_the_state_gets_the_rest(
         leader = cluster.wait_leader()
         late = next(name for name in cluster.names if name != leader)
         with raftkv.Client([cluster.endpoint(late)], timeout=20) as own:
-            assert own.get("large59") is not None  # it has applied all of them
+            # After this linearizable read, the follower has applied all large values.
+            assert own.get("large59") is not None
         cluster.kill(late)
         for number in range(60):
             client.put(f"small{number}", "x")
-        for name in cluster.names:  # their caches of recent entries would still have what the log has not
+        # A restart empties the caches of recent entries, from which the follower could still catch up.
+        for name in cluster.names:
             if name != late:
                 cluster.restart(name)
         cluster.wait_leader()
@@ -69,7 +75,7 @@ def disk_bytes(directory: Path) -> int:
 
 @contextlib.contextmanager
 def writing(client: raftkv.Client, value_bytes: int) -> Iterator[None]:
-    """Somebody puts one value after the other meanwhile."""
+    """Put one value after the other from a thread during the block."""
     ended = threading.Event()
 
     def put() -> None:
@@ -91,7 +97,10 @@ def writing(client: raftkv.Client, value_bytes: int) -> Iterator[None]:
 def test_a_state_reaches_a_new_node_at_the_first_try_beside_writes(
     raftkv_cluster_factory: Callable[..., LocalCluster], tmp_path: Path
 ) -> None:
-    """Though the log is cut many times meanwhile, and with no more on its disk than twice the state."""
+    """One transfer of the 40 MB state is enough, although the log is compacted many times meanwhile.
+
+    The new node's directory always stays below twice the size of the state.
+    """
     cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
     sizes = []
     with raftkv.Client(cluster.endpoints, timeout=60) as client:
@@ -104,7 +113,8 @@ def test_a_state_reaches_a_new_node_at_the_first_try_beside_writes(
                 sizes.append(disk_bytes(tmp_path / "n4"))
                 return votes(client, "n4")
 
-            until(measure_until_it_votes, timeout_s=90, pause_s_max=0.02)  # often enough to see the peak
+            # The short pause samples the size often enough to see its peak.
+            until(measure_until_it_votes, timeout_s=90, pause_s_max=0.02)
             with raftkv.Client(nodes.client["n4"], timeout=60) as own:
                 assert own.range("large", prefix=True, count_only=True).count == 800
     (sent,) = [fact for name in cluster.names for fact in facts(cluster, name, "snapshot_sending")]

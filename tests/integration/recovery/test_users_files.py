@@ -1,4 +1,13 @@
-"""Real nodes and commands, on data directories that are full of the user's files."""
+"""Real nodes and commands leave the user's own files in a data directory alone.
+
+`Planted(root, *names)` creates files with the content `TEXT`. Its `assert_intact` asserts that their content and modes
+are unchanged, and `assert_alone` also that the directory holds nothing else. `IN_DATA_DIR` lists names that resemble a
+node's own, such as log/app.log, state-1/README and snapshots/mine.snap.
+
+`NodesWithWrites` runs nodes with --rejoin that compact their logs after every 20 entries. Its `harm` deletes a node's
+log/CURRENT, and its `assert_whole` waits until a node has every write and votes. `call_raftkv` runs a command, and
+returns its exit code, stdout and stderr.
+"""
 
 import shutil
 
@@ -6,7 +15,7 @@ import pytest
 
 from raftkv.common.node_files import DATA_DIRECTORY
 from raftkv.common.own_files import remove_own_files
-from tests.integration.recovery.damage import Site
+from tests.integration.recovery.damage import NodesWithWrites
 from tests.support.commands import call_raftkv
 from tests.support.nodes import Nodes, facts
 from tests.support.planted import IN_DATA_DIR, TEXT, Planted
@@ -16,13 +25,15 @@ pytestmark = pytest.mark.integration
 
 
 def test_nodes_send_and_receive_snapshots_and_rejoin(tmp_path):
+    """n3 installs a snapshot, replaces damaged data and saves a backup. No planted file changes on any node."""
     with Nodes(tmp_path, 3) as nodes:
         planted = [Planted(tmp_path / name, *IN_DATA_DIR) for name in nodes.names]
-        site = Site(nodes)
+        site = NodesWithWrites(nodes)
         site.form()
         nodes.kill("n3")
         site.write("n1", 100)
-        for name in ("n1", "n2"):  # their caches of recent entries would still have what the log has not
+        # A restart empties the caches of recent entries, from which n3 could still catch up.
+        for name in ("n1", "n2"):
             until(lambda name=name: any(each["index"] > 50 for each in facts(nodes, name, "compacted")))
             nodes.stop(name)
             site.start(name)
@@ -39,7 +50,8 @@ def test_nodes_send_and_receive_snapshots_and_rejoin(tmp_path):
         assert call_raftkv("snapshot", "save", backup, "--endpoints", nodes.client["n3"], "--timeout=60s")[0] == 0
         backup.unlink()
     for each in planted:
-        remove_own_files(each.root, DATA_DIRECTORY)  # which shows that it has the names of all that the nodes wrote
+        # If only the planted files remain, `DATA_DIRECTORY` has the names of all files that the nodes wrote.
+        remove_own_files(each.root, DATA_DIRECTORY)
         each.assert_alone()
 
 
@@ -52,6 +64,10 @@ def test_a_node_refuses_a_directory_in_which_it_would_overwrite_a_file(tmp_path)
 
 @pytest.mark.parametrize("command", ["restore", "recover"])
 def test_a_restore_moves_only_the_files_in_the_old_databases_and_names_them(tmp_path, command):
+    """--replace moves the old data into a `replaced-*` folder, with the user's files that are inside its folders.
+
+    The output names each of those files or its folder. All other planted files stay where they are.
+    """
     data = tmp_path / "n1"
     backup = data / "snapshots/new.backup"
     moved = [name for name in IN_DATA_DIR if name.startswith(("log/", "state-1/", "preserved-"))]
@@ -65,6 +81,7 @@ def test_a_restore_moves_only_the_files_in_the_old_databases_and_names_them(tmp_
             client.maintenance.save_snapshot(backup)
         options = ("--name=n1", f"--data-dir={data}", f"--initial-cluster=n1={nodes.peer['n1']}", "--replace")
         words = ("snapshot", "restore") if command == "restore" else ("recover",)
+        # A first attempt fails, because its source is neither a backup nor a data directory.
         damaged = shutil.copy(data / "notes.txt", tmp_path) if command == "restore" else tmp_path
         assert call_raftkv(*words, damaged, *options)[0] == 1
         planted.assert_intact()

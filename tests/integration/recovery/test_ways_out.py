@@ -1,4 +1,13 @@
-"""The manual's advice on copied and lost disks, each row followed until the cluster is healthy."""
+"""The manual's advice on copied and lost disks, each row followed until the cluster is healthy.
+
+`site` is three real nodes, n1 to n3, that hold k=old. `up` starts nodes, `down` kills them (all by default), and `put`,
+`get`, `run` (a command) and `call` (the HTTP gateway) go to the node that they name first. `advice(name, event, words)`
+waits until the node logs advice with those words. `recover_from` and `follow_recover_advice` rebuild all three nodes
+with `raftkv recover`, and `wait_healthy` waits until all named nodes vote.
+
+A cluster that starts from copies of all its directories skips `JUMP_SIZE` (100,000,000) revisions, and a recovery skips
+`BUMP` (1,000,000,000).
+"""
 
 from __future__ import annotations
 
@@ -20,11 +29,13 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(240
 
 
 def test_a_directory_moves_to_another_disk(site: OperatedNodes) -> None:
+    """n2 starts on a copy of its directory, and votes after the advised `member replace`. No revision is skipped."""
     site.down("n2")
     shutil.copytree(shutil.move(site.directory / "n2", site.directory / "old disk"), site.directory / "n2")
     site.up("n2")
     advice = site.advice("n2", "store_not_on_record", "member replace")
     wait_replaceable(site, "n2")
+    # The advice has the command between backticks.
     site.run("n1", *shlex.split(advice.split("`")[1])[1:])
     site.wait_healthy(*site.names)
     site.down("n1")
@@ -32,7 +43,10 @@ def test_a_directory_moves_to_another_disk(site: OperatedNodes) -> None:
 
 
 def test_copies_that_would_repeat_numbers_are_recovered_from(site: OperatedNodes) -> None:
-    """Each round uses the same copies, so it must go beyond the numbers of all rounds before."""
+    """The cluster begins three times with the same copies: by a plain start, and then by two recoveries.
+
+    Each round must go beyond the revisions of all rounds before, so the second recovery needs a larger bump.
+    """
     site.down()
     copies = [shutil.copytree(site.directory / name, site.directory / f"copy-{name}") for name in site.names]
     for name, copy in zip(site.names, copies, strict=True):
@@ -50,6 +64,11 @@ def test_copies_that_would_repeat_numbers_are_recovered_from(site: OperatedNodes
 
 
 def test_a_cluster_is_recovered_from_preserved_data(site: OperatedNodes) -> None:
+    """Only n1 has the write k=acknowledged, and the others have gone on with the key `later`.
+
+    n1 returns, and moves its data into a `preserved-*` folder. `recover` mentions that folder, and a recovery from it
+    has the lost write but not the later one.
+    """
     lose_a_write(site, elections=1)
     site.up("n1")
     until(lambda: site.call("n3", "maintenance/alarm").get("alarms"))
@@ -59,26 +78,31 @@ def test_a_cluster_is_recovered_from_preserved_data(site: OperatedNodes) -> None
     assert str(preserved) in site.run("n1", "recover", str(old), f"--data-dir={site.directory / 'unused'}")
     site.recover_from([preserved])
     site.wait_healthy(*site.names)
-    assert (site.get("n2", "k"), site.get("n2", "later")) == (b"acknowledged", None)
+    assert site.get("n2", "k") == b"acknowledged"
+    assert site.get("n2", "later") is None
 
 
 def test_three_replicas_that_disagree_are_recovered_from_the_correct_one(site: OperatedNodes) -> None:
+    """n2 and n3 each lose a different key from their state, so no two replicas agree. The operator chooses n1."""
     site.put("n1", "other", "old")
     lost = {"n2": "k", "n3": "other"}
     for name, key in lost.items():
         site.get(name, key)
-    site.down(*lost)  # both at once, or a sound majority would repair the first
+    # Both nodes are changed at once, or a sound majority would repair the first.
+    site.down(*lost)
     for name, key in lost.items():
         forget_key(site.directory / name, key.encode())
     site.up(*lost)
 
-    def is_led_by_n1() -> bool:  # a damaged leader hands over
+    def is_led_by_n1() -> bool:
+        """A damaged leader hands over, so n1 leads in the end."""
         status = site.call("n1", "maintenance/status")
         has_verdicts = all(site.events(name, "replica_differs") for name in lost)
         return has_verdicts and "leader" in status and status["leader"] == status["header"]["member_id"]
 
     until(is_led_by_n1)
-    site.run("n1", "del", "k", "p")  # which has another effect on each node
+    # The range from k to p holds both keys, so the deletion has a different effect on each node.
+    site.run("n1", "del", "k", "p")
     site.advice("n1", "replicas_disagree", "run `raftkv recover` on the correct one")
     site.follow_recover_advice("n1")
     site.wait_healthy(*site.names)
@@ -96,11 +120,19 @@ cp -a "$disk/." "$kept"
 
 @pytest.mark.system
 def test_a_restore_takes_a_mount_point_and_refuses_a_full_disk(tmp_path: Path) -> None:
+    """A restore of 1 MB onto a disk of 512 kB fails and leaves nothing behind. On a large disk it succeeds.
+
+    Both hold whether the data directory is the mount point itself or a folder in it.
+    """
     disk = tmp_path / "disk"
     disk.mkdir()
 
     def restore(name: str, size: str, target: Path) -> tuple[int, str, str]:
-        """The disk ends with the command's namespace, so its content is kept in `tmp_path`."""
+        """Restore onto a new tmpfs, and return the exit code, stdout and stderr. After a failure, stdout lists the
+        disk.
+
+        The disk ends with the command's namespace, so its content is copied to `tmp_path`.
+        """
         kept = tmp_path / name if target == disk else tmp_path
         shell = ["unshare", "--map-root-user", "--mount", "sh", "-c", RESTORE_ON_A_NEW_DISK, "sh"]
         tool = [*shell, str(disk), size, str(kept), *RAFTKV, "snapshot", "restore", backup]
@@ -115,7 +147,9 @@ def test_a_restore_takes_a_mount_point_and_refuses_a_full_disk(tmp_path: Path) -
         site.down()
         for target in (disk, disk / "n1"):
             code, left_behind, error = restore("n1", "512k", target)
-            assert (code, left_behind, "No space" in error) == (1, "", True), error
+            assert code == 1, error
+            assert left_behind == "", error
+            assert "No space" in error, error
         for name in site.names:
             shutil.rmtree(tmp_path / name)
             assert restore(name, "400m", disk if name == "n3" else disk / name)[0] == 0
