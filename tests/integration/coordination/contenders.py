@@ -1,4 +1,7 @@
-"""Contenders for one lock, by the SDK and by the Lock service, and the check of the history that they make."""
+"""Contenders for one lock, through the SDK and through the Lock service, and a checker of their history.
+
+Nothing is faked: the contenders call real nodes.
+"""
 
 from __future__ import annotations
 
@@ -15,21 +18,28 @@ from raftkv.local import AsyncLocalCluster
 from tests.support.load import Pace
 
 NAME = "turns"
-PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+TRANSIENT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """One time that the lock was held."""
+    """One time that the lock was held, at least from `began` until `sure`.
+
+    Attributes:
+        fence: the fencing token.
+        began: when the holder learned that it had the lock.
+        sure: the last moment at which the holder was certain to have it.
+        who: "sdk N" or "service N".
+    """
 
     fence: int
-    began: float  # when it was known to be held
-    sure: float  # the last moment before which it was asked for and certain
+    began: float
+    sure: float
     who: str
 
 
 def violations(turns: list[Turn], writes: list[Event]) -> list[str]:
-    """What is wrong with a history; `writes` are those made under guards, each with the fence as its value."""
+    """Return what is wrong with a history. `writes` are the guarded writes, each with its fence as its value."""
     found = []
     in_order = sorted(turns, key=lambda turn: turn.fence)
     for before, after in itertools.pairwise(in_order):
@@ -46,7 +56,7 @@ def violations(turns: list[Turn], writes: list[Event]) -> list[str]:
 
 
 class Contenders:
-    """Those who want the lock, and the history they make."""
+    """Tasks that take the lock again and again until `pace` stops, and record each hold in `turns`."""
 
     def __init__(self, cluster: AsyncLocalCluster, pace: Pace) -> None:
         self._cluster = cluster
@@ -55,6 +65,7 @@ class Contenders:
         self.lost = 0
 
     async def use_the_sdk(self, client: AsyncClient, who: str) -> None:
+        """Take turns through the SDK. In each, write the fence twice to the key "guarded", under the lock's guard."""
         while await self._pace.next_turn():
             try:
                 async with client.lock(NAME, ttl=6, timeout=90) as lock:
@@ -71,9 +82,9 @@ class Contenders:
                 self.lost += 1
 
     async def use_the_service(self, number: int) -> None:
-        """With a lease that outlives the test, and through one node after the other."""
+        """Take turns through the Lock service, with a lease that outlives the test. Change the node on errors."""
         names = self._cluster.names
-        service = _Service(1000 + number, f"service {number}", self.turns)
+        service = _LockServiceCaller(1000 + number, f"service {number}", self.turns)
         node = number
         while True:
             try:
@@ -82,13 +93,13 @@ class Contenders:
                         await service.turn(channel)
                     return
             except grpc.aio.AioRpcError as error:
-                if error.code() not in PASSING:
+                if error.code() not in TRANSIENT_CODES:
                     raise
                 node += 1
                 await asyncio.sleep(0.2)
 
 
-class _Service:
+class _LockServiceCaller:
     """Locks and unlocks by the Lock service."""
 
     def __init__(self, lease: int, who: str, turns: list[Turn]) -> None:
@@ -96,7 +107,8 @@ class _Service:
         self._who = who
         self._turns = turns
         self._granted = False
-        self._fence = 0  # of the last turn
+        # This is the fence of the last turn.
+        self._fence = 0
 
     async def turn(self, channel: grpc.aio.Channel) -> None:
         grant: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/raftkv.v1.Lease/LeaseGrant")
@@ -106,12 +118,14 @@ class _Service:
             try:
                 await grant(lease_pb2.LeaseGrantRequest(ID=self._lease, TTL=3600).SerializeToString(), timeout=10)
             except grpc.aio.AioRpcError as error:
-                if error.code() is not grpc.StatusCode.FAILED_PRECONDITION:  # by an earlier attempt
+                # FAILED_PRECONDITION means that an earlier attempt has granted the lease.
+                if error.code() is not grpc.StatusCode.FAILED_PRECONDITION:
                     raise
             self._granted = True
         raw = await lock(lock_pb2.LockRequest(name=NAME.encode(), lease=self._lease).SerializeToString(), timeout=60)
         held = lock_pb2.LockResponse.FromString(raw)
-        if held.fence != self._fence:  # else its unlock has not been done: it is the same turn still
+        # The same fence means that the last unlock was not executed, so this is still the same turn.
+        if held.fence != self._fence:
             self._fence = held.fence
             began = time.monotonic()
             await asyncio.sleep(0.02)
@@ -120,6 +134,7 @@ class _Service:
 
 
 async def wait_until_all_agree(client: AsyncClient) -> None:
+    """Wait until all nodes report the same hash."""
     async with asyncio.timeout(60):
         while True:
             try:

@@ -1,10 +1,10 @@
-"""A program that changes one key under a lock, for the tests that stop it in the middle.
+"""A program that increments the counter `stock` under the lock "turns", for tests that stop it in the middle.
 
     fencing_worker.py ENDPOINTS guarded|unguarded TTL_S [once]
 
-It tells what it does in lines of JSON, with moments of the one clock that all processes of a machine share. With
-`once` it holds the lock, has read and checked, and then waits for a line before it writes; else it takes turns until
-its input ends.
+The program reports each step as a line of JSON, with a time of the clock that all processes of a machine share. With
+`once`, it takes the lock, reads the counter, checks the lock, and then waits for a line of input before it writes.
+Otherwise it takes turns until its input ends.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def now() -> float:
 
 
 def believes(lock: BlockingLock) -> bool:
-    """Whether `check` says that it is held; told with a moment before the question."""
+    """Return whether `lock.check()` passes. If it does, report that with the time just before the call."""
     began = now()
     try:
         lock.check()
@@ -41,6 +41,7 @@ def believes(lock: BlockingLock) -> bool:
 
 
 def turn(client: raftkv.Client, lock: BlockingLock, guarded: bool, once: bool) -> None:
+    """Read the counter, check the lock, and write the counter plus one together with the fence."""
     fence = lock.fence
     guards = [lock.guard()] if guarded else []
     tell("acquired", fence=fence)
@@ -50,7 +51,8 @@ def turn(client: raftkv.Client, lock: BlockingLock, guarded: bool, once: bool) -
         return
     if once:
         tell("checked")
-        sys.stdin.readline()  # stopped meanwhile, and continued
+        # The test stops and continues the process during this wait.
+        sys.stdin.readline()
         tell("check says held" if believes(lock) else "check says lost")
     else:
         time.sleep(random.random() * 0.15)

@@ -1,4 +1,7 @@
-"""The SDK on a real etcd while its members die: locks, elections and guards hold; and the blocking twins, there too."""
+"""The SDK's locks, elections, guards, leases and blocking client on a real etcd, whose leaders are killed.
+
+`etcd` is three members that the tests share. `client` and `other` are two async clients of it.
+"""
 
 from __future__ import annotations
 
@@ -31,19 +34,21 @@ WORKER = Path(__file__).with_name("fencing_worker.py")
 
 @pytest.fixture
 def endpoints(etcd: LocalCluster) -> tuple[str, ...]:
+    """Make `client` and `other` connect to etcd."""
     return etcd.endpoints
 
 
 @pytest.fixture
 def raftkv_namespace() -> str:
-    """None, because other programs share the keys."""
+    """Give the clients no key prefix, because other programs share their keys."""
     return ""
 
 
 async def kill_the_leader(etcd: LocalCluster, client: AsyncClient) -> None:
-    """And start it again when there is another."""
+    """Kill the leader, and start it again when there is another."""
     (name,) = await asyncio.to_thread(etcd.kill, "leader")
-    await client.get("any")  # linearizable: there is a leader
+    # A linearizable read needs a leader.
+    await client.get("any")
     await asyncio.to_thread(etcd.restart, name)
 
 
@@ -93,7 +98,7 @@ async def test_leadership_outlives_leaders_of_etcd_and_is_observed(
         await observing
     await candidate.resign()
     assert seen[-1] == b"two"
-    # What came and went between two looks is left out.
+    # An observer may miss a value that came and went quickly, but it sees the others in order.
     assert seen == [each for each in (b"one", b"one, still", b"two") if each in seen]
 
 
@@ -101,7 +106,11 @@ async def test_leadership_outlives_leaders_of_etcd_and_is_observed(
 async def test_a_holder_that_was_stopped_beyond_its_time_writes_nothing(
     etcd: LocalCluster, client: AsyncClient
 ) -> None:
-    """A process, stopped by SIGSTOP between looking and writing; on etcd its guard is a transaction."""
+    """A process is stopped between its check of the lock and its guarded write, until its lease has expired.
+
+    `WORKER` takes the lock "turns" with a TTL of 6 s, reports "checked", and waits for a line of input. Then it checks
+    the lock again, writes the key "stock" in any case, and reports both results.
+    """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, str(WORKER), ",".join(etcd.endpoints), "guarded", "6", "once"),
         stdin=asyncio.subprocess.PIPE,
@@ -115,7 +124,8 @@ async def test_a_holder_that_was_stopped_beyond_its_time_writes_nothing(
             while not told or told[-1]["event"] != "checked":
                 told.append(json.loads(await process.stdout.readline()))
             process.send_signal(signal.SIGSTOP)
-            async with client.lock("turns", ttl=10) as lock:  # when the lease of the stopped one has run out
+            # The lock is granted when the lease of the stopped process has expired.
+            async with client.lock("turns", ttl=10) as lock:
                 assert lock.fence > told[0]["fence"]
                 put = await client.put("stock", '{"count": 100}', guards=[lock.guard()])
             process.send_signal(signal.SIGCONT)
@@ -137,6 +147,7 @@ async def test_a_holder_that_was_stopped_beyond_its_time_writes_nothing(
 
 
 async def test_what_a_guard_refuses_changes_nothing(client: AsyncClient) -> None:
+    """Every kind of write with the guard of a released lock raises `LockLost`, and uses up no revision."""
     async with client.lock("guarding") as lock:
         guard = lock.guard()
         await client.put("guarded", "1", guards=[guard])
@@ -153,9 +164,12 @@ async def test_what_a_guard_refuses_changes_nothing(client: AsyncClient) -> None
             await attempt
     assert (await client.put("marker", "")).revision == before.revision + 1
     async with client.lock("guarding") as lock:
-        with pytest.raises(LockLost):  # the key of an earlier holder, or its token, is not this one's
+        # One stale guard refuses the write, although the other guard is valid.
+        with pytest.raises(LockLost):
             await client.put("guarded", "2", guards=[lock.guard(), guard])
-        with pytest.raises(ConditionFailed):  # the lock is held, and the condition is what does not hold
+        # With a valid guard, other errors are not mistaken for a lost lock. etcd allows 128 operations in a
+        # transaction.
+        with pytest.raises(ConditionFailed):
             await client.put("guarded", "2", if_absent=True, guards=[lock.guard()])
         with pytest.raises(InvalidRequest, match="too many operations"):
             await client.txn(guards=[lock.guard()]).then(*(Put(f"m{n}", "") for n in range(200))).commit()
@@ -163,7 +177,8 @@ async def test_what_a_guard_refuses_changes_nothing(client: AsyncClient) -> None
 
 async def test_leases_chosen_by_the_caller_and_bad_ones(client: AsyncClient) -> None:
     granted = await client.grant_lease(60, id=864_209)
-    assert (granted.id, granted.ttl_s) == (864_209, 60)
+    assert granted.id == 864_209
+    assert granted.ttl_s == 60
     with pytest.raises(ConditionFailed, match="lease already exists"):
         await client.grant_lease(60, id=864_209)
     assert (await client.grant_lease(0.5)).ttl_s >= 1
@@ -179,12 +194,13 @@ async def test_leases_chosen_by_the_caller_and_bad_ones(client: AsyncClient) -> 
 
 
 async def test_a_deletion_by_a_lease_is_told_as_a_deletion(client: AsyncClient) -> None:
-    """etcd does not say that a lease did it: nor do we then."""
+    """etcd does not say that an expired lease has caused a deletion, so the event's `expired` is False."""
     lease = await client.lease(6, keep_alive=False)
     put = await client.put("leased", "1", lease=lease.id)
     async with client.watch("leased", prev=True, start_revision=put.revision + 1) as watch, asyncio.timeout(30):
         event = await anext(watch)
-    assert (event.kind, event.expired) == ("delete", False)
+    assert event.kind == "delete"
+    assert event.expired is False
     assert event.previous is not None
     assert event.previous.lease == lease.id
 

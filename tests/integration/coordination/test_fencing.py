@@ -1,8 +1,17 @@
-"""Fencing across processes: who was stopped beyond its time neither believes to hold the lock nor writes under it.
+"""A holder that was stopped beyond its TTL neither believes that it holds the lock nor writes under it.
 
-Holders are programs of their own, stopped by SIGSTOP between looking and writing. The same
-program without guards does corrupt the data, which shows that it is the guards that keep it whole, and that these
-tests would see it if they did not.
+Each holder is a process of `fencing_worker.py`, which increments the counter `stock` under a lock on real nodes. It
+reports these events:
+
+    acquired                  it has the lock, with the fencing token `fence`
+    check                     `lock.check()` has passed; `began` is the time just before that call
+    checked                   with the argument "once": it has read the counter, and waits for a line of input
+    check says held / lost    the result of another check after that line; the program writes in either case
+    written, refused          the result of the write
+    lost, ended               the acquisition or release has raised `LockLost`; the program is done
+
+The same program without guards does corrupt the counter. So it is the guards that protect the data, and these tests
+would notice if they did not. `history(client, prefix)` returns all changes under a prefix.
 """
 
 from __future__ import annotations
@@ -27,12 +36,14 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.integration
 
 WORKER = Path(__file__).with_name("fencing_worker.py")
-TTL_S = 2.0  # the least that nodes grant
-LASTING_TTL_S = 6.0  # where it must not be lost but by the stop
+# This is the shortest TTL that nodes grant.
+TTL_S = 2.0
+# With this TTL, only a stop makes a holder lose its lock.
+LASTING_TTL_S = 6.0
 
 
 class Worker:
-    """One process of the program, and what it told."""
+    """One process of the program. `told` has the events that it has reported."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
@@ -61,7 +72,7 @@ class Worker:
             self.told.append(json.loads(line))
 
     async def tells(self, *events: str) -> str:
-        """Wait until one of these was told."""
+        """Wait until the process has reported one of these events, and return the first such event."""
         return (await eventually(lambda: [each["event"] for each in self.told if each["event"] in events]))[0]
 
     def stop(self) -> None:
@@ -75,7 +86,7 @@ class Worker:
         self.process.stdin.write(line)
 
     async def finish(self) -> None:
-        """Let it end by itself."""
+        """Close the process's input, and wait until it has exited with code 0."""
         assert self.process.stdin is not None
         self.process.stdin.close()
         async with asyncio.timeout(60):
@@ -83,11 +94,11 @@ class Worker:
 
 
 def violations(written: list[Event], told: list[dict[str, Any]]) -> list[str]:
-    """What was wrong with the writes of `stock` and with what holders believed.
+    """Return what is wrong with the writes of `stock` and with what the holders believed.
 
     Args:
         written: all changes of the key, in order.
-        told: by all processes.
+        told: the events of all processes.
     """
     found = []
     count = fence = 0
@@ -95,7 +106,8 @@ def violations(written: list[Event], told: list[dict[str, Any]]) -> list[str]:
         value = json.loads(event.value)
         if value["count"] != count + 1:
             found.append(f"revision {event.revision}: {value['count']} was written over {count}")
-        if value["fence"] <= fence:  # each holder writes once
+        # Each holder writes once, so the fences must rise.
+        if value["fence"] <= fence:
             found.append(f"revision {event.revision}: holder {value['fence']} wrote after {fence}")
         count, fence = value["count"], value["fence"]
     acknowledged = [each["revision"] for each in told if each["event"] == "written"]
@@ -103,7 +115,7 @@ def violations(written: list[Event], told: list[dict[str, Any]]) -> list[str]:
         found.append("what was acknowledged is not what was written")
     acquired = {each["fence"]: each["at"] for each in told if each["event"] == "acquired"}
     for check in (each for each in told if each["event"] == "check"):
-        # A later holder had the lock before the question was even asked.
+        # A check must not pass if a later holder had the lock before the check began.
         found += [
             f"holder {check['fence']} believed to hold it at {check['began']}, {later} had it since {since}"
             for later, since in acquired.items()
@@ -115,7 +127,10 @@ def violations(written: list[Event], told: list[dict[str, Any]]) -> list[str]:
 
 
 async def stop_one_between_looking_and_writing(cluster: AsyncLocalCluster, mode: str) -> tuple[Worker, list[str]]:
-    """The old holder looks and is stopped; a new one writes; the old one goes on. Returns it and what was wrong."""
+    """Stop a holder after its check, let a new holder write, and continue the old one.
+
+    Return the old holder and the violations.
+    """
     async with (
         AsyncClient(cluster.endpoints, timeout=30) as client,
         Worker.running(cluster, mode, str(LASTING_TTL_S), "once") as old,
@@ -141,7 +156,7 @@ async def test_who_was_stopped_beyond_its_time_neither_believes_nor_writes() -> 
 
 
 async def test_without_guards_the_same_program_does_corrupt() -> None:
-    """The lock tells it that it is lost, but code that looked before and does not look again writes all the same."""
+    """The check says that the lock is lost, but an unguarded write still overwrites the new holder's."""
     async with AsyncLocalCluster(1) as cluster:
         old, wrong = await stop_one_between_looking_and_writing(cluster, "unguarded")
     assert "check says lost" in [each["event"] for each in old.told]
@@ -155,6 +170,7 @@ async def test_without_guards_the_same_program_does_corrupt() -> None:
 @pytest.mark.full
 @pytest.mark.failover
 async def test_holders_stopped_at_random_while_leaders_die() -> None:
+    """Three holders take turns. Six times one is stopped for longer than the TTL, and twice the leader dies too."""
     rng = random.Random(7)
     async with AsyncLocalCluster(3) as cluster, AsyncClient(cluster.endpoints, timeout=30) as client:
         async with (
@@ -199,8 +215,13 @@ def test_the_checker_finds_what_it_is_for() -> None:
     ]
     writes = [change(3, 1, 2), change(5, 2, 4)]
     assert violations(writes, good) == []
+    # The second holder writes the same count again.
     assert len(violations([change(3, 1, 2), change(5, 1, 4)], good)) == 1
+    # The holder with the lower fence writes last.
     assert len(violations([change(3, 1, 4), change(5, 2, 2)], good)) == 1
+    # An acknowledged write is missing.
     assert len(violations(writes[:1], good)) == 1
+    # Holder 2 passes a check after holder 4 has acquired the lock.
     assert len(violations(writes, [*good, {"event": "check", "fence": 2, "began": 3.1}])) == 1
+    # A later holder gets a lower fence.
     assert len(violations(writes, [*good, {"event": "acquired", "fence": 1, "at": 9.0}])) >= 1

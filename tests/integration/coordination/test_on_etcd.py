@@ -1,4 +1,8 @@
-"""Leases, watches, locks, elections and guards of the SDK against a real etcd, which is killed and frozen meanwhile."""
+"""Leases, watches, locks, elections and guards of the SDK on a real etcd, whose members are killed and frozen.
+
+`etcd` is three members that the tests share. `client` and `other` are two async clients of it. The holder and the
+waiters of a lock NAME each have one key under NAME/.
+"""
 
 from __future__ import annotations
 
@@ -30,17 +34,18 @@ pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
 @pytest.fixture
 def endpoints(etcd: LocalCluster) -> tuple[str, ...]:
+    """Make `client` and `other` connect to etcd."""
     return etcd.endpoints
 
 
 @pytest.fixture
 def raftkv_namespace() -> str:
-    """None, because other programs share the keys."""
+    """Give the clients no key prefix, because other programs share their keys."""
     return ""
 
 
 async def put_surely(client: AsyncClient, key: str, value: str) -> None:
-    """Write, again where the outcome is unknown: for keys that each get one value only."""
+    """Repeat a put until it is acknowledged. It may be applied twice, so each key must get only one value."""
     while True:
         try:
             await client.put(key, value)
@@ -56,7 +61,8 @@ async def test_a_lease_is_kept_alive_and_revoked_with_its_keys(client: AsyncClie
     async with client.lease(6) as lease:
         await client.put("lease/a", "1", lease=lease.id)
         assert lease.id in await client.leases()
-        await asyncio.sleep(7)  # longer than its time
+        # The wait is longer than the TTL, so only renewals can keep the lease.
+        await asyncio.sleep(7)
         lease.check()
         assert 0 < lease.remaining() < 6
         assert await client.get("lease/a") is not None
@@ -78,6 +84,7 @@ async def test_a_revoked_lease_is_lost_within_a_renewal(client: AsyncClient, oth
 
 
 async def test_a_lease_nobody_keeps_runs_out_and_was_lost_before(client: AsyncClient) -> None:
+    """The holder of a lease without renewals counts it as lost no later than etcd deletes its key."""
     lease = await client.lease(6, keep_alive=False)
     put = await client.put("lease/b", "1", lease=lease.id)
     async with client.watch("lease/b", start_revision=put.revision + 1) as watch:
@@ -89,7 +96,8 @@ async def test_a_lease_nobody_keeps_runs_out_and_was_lost_before(client: AsyncCl
 
 async def test_leases_outlive_the_death_of_any_node(etcd: LocalCluster, client: AsyncClient) -> None:
     async with client.lease(12) as lease:
-        for name in etcd.names:  # each waits for a renewal, so that all of them outlast the lease's first TTL
+        # Each round waits for a renewal while its member is dead. The three rounds together outlast the first TTL.
+        for name in etcd.names:
             etcd.kill(name)
             killed = clock.now()
             await eventually(lambda since=killed: lease.confirmed > since or lease.lost.is_set())
@@ -127,6 +135,7 @@ async def test_filters_namespaces_and_history(client: AsyncClient) -> None:
     assert [(e.key, e.value) for e in events] == [(b"a", b"1"), (b"a", b"2")]
     async with mine.watch("a", start_revision=first, filters=["noput"]) as watch:
         assert (await anext(watch)).kind == "delete"
+    # This watch starts at a future revision, which is that of the second put from now.
     future = (await mine.put("a", "3")).revision + 2
     async with mine.watch("a", start_revision=future) as watch:
         await mine.put("a", "4")
@@ -138,7 +147,8 @@ async def test_compacted_history_is_said_not_skipped(client: AsyncClient) -> Non
     first = (await client.put("c", "1")).revision
     last = (await client.put("c", "2")).revision
     await client.compact(last)
-    for endpoint in client.endpoints:  # whichever serves the watch has compacted, then
+    # After a linearizable read on each member, whichever member serves the watch has applied the compaction.
+    for endpoint in client.endpoints:
         async with AsyncClient(endpoint) as one:
             await one.get("c")
     async with client.watch("c", start_revision=first) as watch:
@@ -148,6 +158,7 @@ async def test_compacted_history_is_said_not_skipped(client: AsyncClient) -> Non
 
 
 async def test_a_watch_loses_nothing_while_every_node_dies_once(etcd: LocalCluster, client: AsyncClient) -> None:
+    """In each of three rounds of 40 writes, another member is dead from the 20th write until the 35th."""
     seen: list[bytes] = []
     total = 120
     async with client.watch("kill/", prefix=True) as watch:
@@ -169,6 +180,7 @@ async def test_a_watch_loses_nothing_while_every_node_dies_once(etcd: LocalClust
                 await put_surely(client, f"kill/{number:04d}", "x")
                 await asyncio.sleep(0.01)
             await put_surely(client, "kill/end", "x")
+    # `put_surely` may have written a key twice.
     keys = list(dict.fromkeys(seen))
     assert keys == [b"kill/%04d" % number for number in range(total)] + [b"kill/end"]
 
@@ -217,12 +229,17 @@ async def test_a_lock_that_is_not_free_in_time_raises_and_leaves_the_queue(
         with pytest.raises(LockTimeout):
             async with other.lock("busy", timeout=0.3):
                 raise AssertionError("must not be entered")
-        async with asyncio.timeout(9):  # less than the time of its lease
+        # The wait is shorter than the default TTL, so the waiter's lease must have been revoked.
+        async with asyncio.timeout(9):
             while len(await client.range("busy/", prefix=True)) > 1:  # noqa: ASYNC110 - the revocation is on its way
                 await asyncio.sleep(0.02)
 
 
 async def test_a_lock_is_tried_and_its_delay_is_the_clusters(client: AsyncClient, other: AsyncClient) -> None:
+    """`lock_delay` lengthens the lease in the cluster to 5 + 20 s, while the holder relies only on the TTL of 5 s.
+
+    With `timeout=0`, a taken lock raises at once and leaves no key, and a released lock is granted without the delay.
+    """
     async with client.lock("try", ttl=5, timeout=0, lock_delay=20) as lock:
         item = await client.get(lock.key)
         assert item is not None
@@ -236,6 +253,7 @@ async def test_a_lock_is_tried_and_its_delay_is_the_clusters(client: AsyncClient
 
 
 async def test_losing_the_lock_cancels_the_body_and_is_told(client: AsyncClient, other: AsyncClient) -> None:
+    """The lock's key is deleted. The body is cancelled, the block raises `LockLost`, and the task runs on."""
     cancelled = False
     lock = client.lock("lose", ttl=6)
 
@@ -283,9 +301,11 @@ async def test_etcdctl_takes_part_in_the_same_queue(etcd: LocalCluster, client: 
             "etcdctl", "lock", "shared", "echo", "got it",
             stdout=asyncio.subprocess.PIPE, env=etcdctl_environment(etcd.endpoints),
         )  # fmt: skip
+        # This waits until etcdctl has joined the queue.
         async with client.watch("shared/", prefix=True, start_revision=lock.fence + 1) as queue:
             await anext(queue)
-        await asyncio.sleep(0.2)  # time to get it by mistake
+        # A wrong grant would show during this pause.
+        await asyncio.sleep(0.2)
         assert process.returncode is None
         lock.check()
     async with asyncio.timeout(60):
@@ -297,7 +317,8 @@ async def test_etcdctl_takes_part_in_the_same_queue(etcd: LocalCluster, client: 
 
 
 async def test_leadership_passes_on_and_is_observed(client: AsyncClient, other: AsyncClient) -> None:
-    ours, theirs = client.election("boss", ttl=30), other.election("boss", ttl=30)
+    ours = client.election("boss", ttl=30)
+    theirs = other.election("boss", ttl=30)
     values: list[bytes] = []
 
     async def observe() -> None:
@@ -315,7 +336,8 @@ async def test_leadership_passes_on_and_is_observed(client: AsyncClient, other: 
             second = theirs.campaign("two")
             candidate = group.create_task(second.acquire())
             await leadership.proclaim("one, still")
-            await eventually(lambda: b"one, still" in values)  # what comes and goes between two looks is not observed
+            # An observer may miss a value that comes and goes quickly, so the leader stays until this one was seen.
+            await eventually(lambda: b"one, still" in values)
             assert not candidate.done()
         with pytest.raises(NotLeading):
             await leadership.proclaim("too late")
@@ -326,6 +348,11 @@ async def test_leadership_passes_on_and_is_observed(client: AsyncClient, other: 
 
 
 async def test_a_key_holds_only_while_the_lease_that_it_names_exists(client: AsyncClient, other: AsyncClient) -> None:
+    """A key NAME/X holds the lock NAME exactly while the lease with the hexadecimal ID X exists.
+
+    So the user's own key under that prefix blocks nobody. The holder's key still blocks others after a put has detached
+    it from its lease, and stops blocking them when the release has revoked that lease.
+    """
     await client.put("backups/20300131020000", "done")
     async with client.lock("backups", timeout=30) as lock:
         await client.put(lock.key, "overwritten")

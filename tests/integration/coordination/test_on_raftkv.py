@@ -1,4 +1,11 @@
-"""Exactly-once writes, leases, watches, locks and elections of the SDK on real nodes that are killed and frozen."""
+"""Exactly-once writes, leases, watches, locks and elections of the SDK on real nodes that are killed and frozen.
+
+`raftkv_cluster` is three nodes that the tests share. `client` and `other` are two async clients of it, with a key
+prefix for this test alone. The holder and the waiters of a lock NAME each have one key under NAME/.
+
+Tasks loop on `pace.next_turn()` until `pace.stop()`. `pace.kill_and_restart` kills and restarts the named nodes one at
+a time, and waits for every task to make progress before, during and after each outage.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +106,8 @@ async def test_compacted_history_is_said(client: AsyncClient) -> None:
     first = (await client.put("c", "1")).revision
     last = (await client.put("c", "2")).revision
     await client.compact(last)
-    for endpoint in client.endpoints:  # whichever serves the watch has compacted, then
+    # After a linearizable read on each node, whichever node serves the watch has applied the compaction.
+    for endpoint in client.endpoints:
         async with AsyncClient(endpoint) as one:
             await one.get("c")
     async with client.watch("c", start_revision=first) as watch:
@@ -116,9 +124,11 @@ async def test_a_lease_lives_through_the_death_of_every_node(client: AsyncClient
         for name in raftkv_cluster.names:
             await asyncio.to_thread(raftkv_cluster.kill, name)
             killed = clock.now()
+            # The client must renew the lease while this node is dead.
             await eventually(lambda since=killed: lease.confirmed > since or lease.lost.is_set())  # type: ignore[misc]
             await asyncio.to_thread(raftkv_cluster.restart, name)
-        await eventually(lambda: clock.now() > began + 10 or lease.lost.is_set())  # longer than its time
+        # Once the first TTL is over, only the renewals can have kept the lease.
+        await eventually(lambda: clock.now() > began + 10 or lease.lost.is_set())
         lease.check()
         assert await client.get("leased") is not None
     assert await client.get("leased") is None
@@ -136,7 +146,8 @@ async def test_locks_exclude_while_leaders_die(
     async def work(mine: AsyncClient) -> None:
         nonlocal turns
         while await pace.next_turn():
-            async with mine.lock("turns", ttl=30) as lock:  # nobody is lost here: nobody waits for it to run out
+            # The TTL is long enough that no holder loses the lock during an election.
+            async with mine.lock("turns", ttl=30) as lock:
                 fences.append(lock.fence)
                 old = await mine.get("turns-count")
                 await mine.put("turns-count", str(int(old.text) + 1 if old else 1), guards=[lock.guard()])
@@ -155,6 +166,10 @@ async def test_locks_exclude_while_leaders_die(
 
 
 async def test_a_lock_is_tried_and_its_delay_is_the_clusters(client: AsyncClient, other: AsyncClient) -> None:
+    """`lock_delay` lengthens the lease in the cluster to 5 + 20 s, while the holder relies only on the TTL of 5 s.
+
+    With `timeout=0`, a taken lock raises at once and leaves no key, and a released lock is granted without the delay.
+    """
     async with client.lock("try", ttl=5, timeout=0, lock_delay=20) as lock:
         item = await client.get(lock.key.removeprefix(client.namespace))
         assert item is not None
@@ -172,9 +187,8 @@ async def test_guards_are_refused_by_the_nodes_once_the_lock_is_gone(client: Asy
         guards = [lock.guard()]
         put = await client.put("g-data", "1", guards=guards)
         await client.put("g-data", "2", if_revision=put.revision, guards=guards)
-        assert (
-            await client.txn(guards=guards).when(Key("g-data").value == b"2").then(Put("x", "1")).commit()
-        ).succeeded
+        result = await client.txn(guards=guards).when(Key("g-data").value == b"2").then(Put("x", "1")).commit()
+        assert result.succeeded
         assert (await client.delete("g-data", guards=guards)).deleted == 1
         with pytest.raises(LockTimeout):
             await other.lock("g", timeout=0.3).acquire()
@@ -196,6 +210,10 @@ async def test_a_put_takes_none_for_no_guards(client: AsyncClient) -> None:
 
 
 async def test_a_guarded_put_with_options_is_checked_as_a_transaction(client: AsyncClient) -> None:
+    """A guarded put honours `ignore_value` and `prev`, and gives the error that a transaction would give.
+
+    The first put names both a missing key and a missing lease, and the key is checked first.
+    """
     async with client.lock("options") as lock:
         guards = [lock.guard()]
         with pytest.raises(ConditionFailed) as caught:
@@ -206,6 +224,8 @@ async def test_a_guarded_put_with_options_is_checked_as_a_transaction(client: As
         assert put.previous.value == b"1"
 
 
+# This program takes a lock with a TTL of 2 s, and waits for a line of input. Then it checks the lock, and writes once
+# with the guard and once without it.
 HOLDER = """
 import sys, time
 import raftkv
@@ -231,7 +251,10 @@ with raftkv.Client(sys.argv[1], namespace=sys.argv[2], timeout=10) as client:
 async def test_a_holder_paused_beyond_its_time_neither_believes_nor_writes(
     client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
-    """The same write without a guard goes through: it is the guard that keeps it out, not chance."""
+    """The holder is stopped until another has the lock. Its check then fails, and its guarded write is refused.
+
+    The same write without a guard succeeds, which shows that the guard has caused the refusal.
+    """
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", HOLDER, ",".join(raftkv_cluster.endpoints), client.namespace,
         stdin=subprocess.PIPE, stdout=subprocess.PIPE,
@@ -274,7 +297,8 @@ async def test_leadership_passes_on_when_its_holder_goes(client: AsyncClient, ot
             return (await client.range("boss/", prefix=True)).count == 2
 
         await eventually(has_queued)
-        await asyncio.sleep(0.1)  # time to win by mistake
+        # A wrong grant would show during this pause.
+        await asyncio.sleep(0.1)
         assert not candidate.done()
         await first.release()
         await candidate
@@ -283,6 +307,7 @@ async def test_leadership_passes_on_when_its_holder_goes(client: AsyncClient, ot
 
 
 def test_the_blocking_twin_does_all_of_it(raftkv_cluster_factory) -> None:
+    """The blocking `Client` has leases, watches, locks and elections too. It runs on a single node of its own."""
     with Client(raftkv_cluster_factory(1).endpoints, timeout=Timeout(total=20)) as client:
         with client.lease(30) as lease, client.watch("b/", prefix=True) as watch:
             client.put("b/1", "x", lease=lease.id)
@@ -293,6 +318,8 @@ def test_the_blocking_twin_does_all_of_it(raftkv_cluster_factory) -> None:
             assert lease.remaining() > 0
             assert client.lease_info(lease.id, keys=True).keys == (b"b/1",)
             assert client.leases() == (lease.id,)
+
+        # Eight threads take one lock in the order of its fences.
         order: list[int] = []
 
         def work() -> None:
@@ -307,11 +334,14 @@ def test_the_blocking_twin_does_all_of_it(raftkv_cluster_factory) -> None:
             thread.join(60)
         assert order == sorted(set(order))
         assert len(order) == 8
+
+        # A holder notices that its key was deleted.
         lock = client.lock("gone", ttl=6).acquire()
         client.delete(lock.key)
         assert lock.lost.wait(30)
         with pytest.raises(LockLost):
             lock.check()
+
         with client.election("e").campaign("me") as leadership:
             leadership.proclaim("still me")  # type: ignore[attr-defined]
             leader = client.election("e").leader()

@@ -1,4 +1,4 @@
-"""Watches and locks on real nodes: killed leaders, clients that never read, a follower that gets a snapshot."""
+"""etcd's Watch service and the Lock service on real nodes, called by plain gRPC without the SDK's retries."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.integration
 
 
-class Stream:
-    """A watch stream that gathers the values it is told, by watch id."""
+class RawWatchStream:
+    """A gRPC watch stream. `seen` has the revision and the value of each event that was read."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         method: Any = channel.stream_stream("/etcdserverpb.Watch/Watch")
@@ -42,12 +42,15 @@ class Stream:
 @pytest.mark.slow
 @pytest.mark.failover
 async def test_watches_survive_the_death_of_leaders() -> None:
-    """On a node that lives nothing is missed, repeated or out of order, and elsewhere a watch can be taken up again."""
+    """A watch on a follower sees 40 puts once and in order, although the leader dies after the 20th.
+
+    A second watch, on the restarted old leader, resumes after the 10th put and gets the same events (invariant W7).
+    """
     async with AsyncLocalCluster(3) as cluster, AsyncClient(cluster.endpoints, timeout=15.0) as client:
         leader = await cluster.wait_leader()
         follower = next(name for name in cluster.names if name != leader)
         async with grpc.aio.insecure_channel(cluster.endpoint(follower)) as channel:
-            stream = Stream(channel)
+            stream = RawWatchStream(channel)
             await stream.create(key=b"k")
             assert (await stream.read()).created
             written = [(await client.put("k", f"{number}")).revision for number in range(20)]
@@ -60,30 +63,32 @@ async def test_watches_survive_the_death_of_leaders() -> None:
             await cluster.restart(leader)
             await cluster.wait_healthy()
         async with grpc.aio.insecure_channel(cluster.endpoint(leader)) as channel:
-            resumed = Stream(channel)
+            resumed = RawWatchStream(channel)
             await resumed.create(key=b"k", start_revision=written[9] + 1)
             async with asyncio.timeout(60):
                 while resumed.events < 30:
                     await resumed.read()
-            assert resumed.seen == stream.seen[10:]  # W7: the same suffix on any member
+            # Every member delivers the same events from a given revision on.
+            assert resumed.seen == stream.seen[10:]
             resumed.call.cancel()
 
 
 @pytest.mark.slow
 async def test_clients_that_never_read_cost_a_bounded_amount() -> None:
-    """20 streams of large values once took etcd to 15 GB."""
+    """200 watchers read nothing while 40 MB are written. The node grows by less than 250 MB, and loses no event."""
     async with (
         AsyncLocalCluster(1) as cluster,
         AsyncClient(cluster.endpoints, timeout=15.0) as client,
         grpc.aio.insecure_channel(cluster.endpoints[0]) as channel,
     ):
-        streams = [Stream(channel) for _ in range(200)]
+        streams = [RawWatchStream(channel) for _ in range(200)]
         for stream in streams:
             await stream.create(key=b"k/", range_end=b"k0")
             await stream.read()
         await client.put("k/0", b"x" * 100_000)
         before = (await cluster.status())[0].rss_bytes or 0
-        for number in range(400):  # 40 MB, 8 GB if each watch kept its own
+        # If each watch buffered its own copy of these values, they would take 8 GB.
+        for number in range(400):
             await client.put(f"k/{number % 10}", b"%06d" % number + bytes(100_000))
         after = (await cluster.status())[0].rss_bytes or 0
         assert after - before < 250_000_000, f"{before} -> {after}"
@@ -97,6 +102,10 @@ async def test_clients_that_never_read_cost_a_bounded_amount() -> None:
 
 
 async def test_a_lock_outlives_the_node_it_is_waited_for_on() -> None:
+    """A waiter keeps its place in the queue when the leader dies, and when its own node stops.
+
+    Its call then fails with UNAVAILABLE. It calls another node with the same lease, and gets the lock after the unlock.
+    """
     async with AsyncLocalCluster(3) as cluster:
         leader = await cluster.wait_leader()
 
@@ -120,13 +129,15 @@ async def test_a_lock_outlives_the_node_it_is_waited_for_on() -> None:
         waiter = asyncio.ensure_future(lock(second, lease))
         async with AsyncClient(cluster.endpoints, timeout=30) as client:
             await eventually(lambda: client.get(b"l/%x" % lease), "the waiter's place in the queue")
-        await cluster.kill(leader)  # its waiter goes on with the next leader
+        # The waiter's call stays open under the next leader.
+        await cluster.kill(leader)
         await cluster.wait_leader(other_than=leader)
         await cluster.restart(leader)
         await cluster.wait_healthy()
         await asyncio.sleep(0.2)
         assert not waiter.done()
-        await cluster.stop(second)  # orderly: it is told, and its place is kept
+        # An orderly stop ends the waiter's call.
+        await cluster.stop(second)
         with pytest.raises(grpc.aio.AioRpcError) as ended:
             await waiter
         assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
