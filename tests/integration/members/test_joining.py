@@ -1,4 +1,12 @@
-"""How a node finds its cluster: taken in, added before, moved to another address, or told the wrong thing at first."""
+"""How a real node finds its cluster, and what it says if it cannot join or was given the wrong settings.
+
+`nodes.refusal(name, *flags)` starts a node, asserts that it exits with code 1, and returns its log. `nodes.running`
+runs a node during a block and yields a client of it. `nodes.stop` sends SIGTERM and asserts the exit code 0. Nothing
+listens at `nodes.spare`. `raftkv_cluster` and `site` are each three healthy nodes, n1 to n3.
+
+`Operator(endpoints)` runs `raftkv doctor`. `examine` returns its findings, `find(name)` waits for one, and
+`sees_it_clear` waits until there is no problem.
+"""
 
 from __future__ import annotations
 
@@ -29,15 +37,21 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 def peers_of(cluster: LocalCluster) -> dict[str, str]:
+    """Return the peer address of each member."""
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         return {member.name: member.peer_urls[0].removeprefix("http://") for member in client.cluster.members()}
 
 
 def listed(members: dict[str, str]) -> str:
+    """Format members as the value of --initial-cluster."""
     return ",".join(f"{name}={address}" for name, address in members.items())
 
 
 def test_what_keeps_a_node_out_is_said_at_once(raftkv_cluster: LocalCluster, nodes: Nodes) -> None:
+    """A node exits with the reason if its name is taken, or if it expects a membership that nobody has added.
+
+    --join accepts a member's client address as well as its peer address.
+    """
     cluster = raftkv_cluster
     members = peers_of(cluster)
     assert "already has a member n2" in nodes.refusal("n2", "--join", cluster.endpoints[0])
@@ -49,12 +63,14 @@ def test_what_keeps_a_node_out_is_said_at_once(raftkv_cluster: LocalCluster, nod
 
 
 def test_a_node_that_waits_for_its_cluster_stops_when_told(nodes: Nodes) -> None:
-    nodes.start("n1", "--join", nodes.spare)  # nobody is there
+    # The node never gets an answer from this address.
+    nodes.start("n1", "--join", nodes.spare)
     nodes.wait_logged("n1", "waiting_for_cluster")
     nodes.stop("n1")
 
 
 def test_a_first_start_with_existing_names_the_setting_in_the_log_and_in_doctor(tmp_path: Path) -> None:
+    """All three empty nodes wait for an existing cluster. Following the advice makes them form one."""
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
             nodes.start(name, "--initial-cluster-state=existing", "--rejoin")
@@ -85,7 +101,7 @@ def test_nobody_advises_a_first_start_once_a_member_of_the_cluster_has_answered(
         # Like every error that a member returns here, the answer begins with "etcdserver:".
         return "\n".join(itertools.dropwhile(lambda line: '"reason":"etcdserver:' not in line, lines))
 
-    # n3 asks n1 first, and then n2.
+    # n3 asks n1 first, and then n2. So the wait ends after a failed attempt at n2, which could have given the hint.
     until(lambda: site.peer["n2"] in log_since_the_answer())
     assert "--initial-cluster-state new" not in log_since_the_answer()
     assert "--initial-cluster-state new" not in str(Operator(site.endpoints).examine())
@@ -105,7 +121,10 @@ def test_a_member_that_was_added_before_finds_its_cluster(raftkv_cluster_factory
 
 
 def test_the_first_node_of_a_cluster_that_has_grown_does_not_begin_another(nodes: Nodes) -> None:
-    """It starts with an empty disk and the command that once formed the cluster, which named nobody else."""
+    """n1 starts with an empty disk and the command that once formed the cluster, which names no other member.
+
+    It must return to the running cluster, as its read of the old key shows.
+    """
     with nodes.running("n1") as client:
         client.put("k", "v")
         for count, name in enumerate(("n2", "n3"), 2):
@@ -121,6 +140,7 @@ def test_the_first_node_of_a_cluster_that_has_grown_does_not_begin_another(nodes
 
 
 def test_a_wrong_initial_cluster_is_corrected_by_starting_again(nodes: Nodes) -> None:
+    """With a wrong address for n2, n1 forms no cluster. It then accepts the right list, and begins its data anew."""
     right = listed({"n1": nodes.peer["n1"], "n2": nodes.peer["n2"]})
     wrong = listed({"n1": nodes.peer["n1"], "n2": "127.0.0.1:1"})
     with nodes.running("n1", "--initial-cluster", wrong) as alone, pytest.raises(raftkv.Unavailable):

@@ -1,4 +1,12 @@
-"""Nodes that move: to another address, behind another address than the one that they listen on, or to other disks."""
+"""Real nodes that move to another address, behind a port mapping, or onto copies of their disks.
+
+`Nodes(tmp_path, count)` reserves addresses for `count` founders and for further nodes, and starts none. `nodes.running`
+runs a node during a block and yields a client of it. Nothing listens at `nodes.spare`. `Talk.open` opens a session and
+returns its number, and `check_alike` asserts that all nodes have the same hash.
+
+A cluster that starts from copies of its directories skips `JUMP_SIZE` revisions and sessions, because the originals may
+have used them. A restore skips at least `BUMP_MIN` revisions, which is far more.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +39,12 @@ def test_a_node_that_starts_at_another_address_tells_the_others(tmp_path):
         with nodes.running("n2"):
             client.put("before", "1")
             wait_voters(client, 2)
-        nodes.client["n2"], nodes.peer["n2"] = nodes.client["n3"], nodes.peer["n3"]
+        # n2 moves to the unused addresses of n3.
+        nodes.client["n2"] = nodes.client["n3"]
+        nodes.peer["n2"] = nodes.peer["n3"]
         with nodes.running("n2", "--initial-cluster", founders, "--advertise-peer", nodes.peer["n2"]) as moved:
-            client.put("after", "2")  # needs both nodes
+            # This write needs both nodes.
+            client.put("after", "2")
             assert [moved.get(key).text for key in ("before", "after")] == ["1", "2"]
             until(lambda: peer_urls(client)["n2"] == [f"http://{nodes.peer['n2']}"], "the new address in the list")
 
@@ -48,6 +59,7 @@ async def test_a_node_joins_from_behind_a_port_mapping(tmp_path):
             client.put("k", "v")
             assert joined.get("k").text == "v"
             assert peer_urls(client)["n2"] == [f"http://{mapping.address}"]
+            # The leader has reached n2 through the proxy.
             assert mapping.link.connections
 
     with Nodes(tmp_path, 0, joining=2) as nodes:
@@ -57,6 +69,10 @@ async def test_a_node_joins_from_behind_a_port_mapping(tmp_path):
 
 @pytest.mark.timeout(200)
 async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_path):
+    """After the copies are made, the cluster gives out a session, a fencing token and a revision.
+
+    When all nodes start from the copies, each new number is beyond the jump, and an open watch is told of the gap.
+    """
     async with (
         AsyncLocalCluster(3, directory=tmp_path / "cluster") as cluster,
         AsyncClient(cluster.endpoints, timeout=30) as client,
@@ -71,7 +87,8 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
         await talk.close()
         async with client.lock("job", ttl=60) as lock:
             token = lock.fence
-        async with client.watch("k") as watch:  # it stays open, and waits for a revision that the copies lack
+        # The watch stays open, and waits for a revision that the copies lack.
+        async with client.watch("k") as watch:
             lost = (await client.put("k", "lost")).revision
             await anext(watch)
             await cluster.kill("all")
@@ -79,7 +96,8 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
                 shutil.rmtree(cluster.layout.data(name))
                 shutil.copytree(tmp_path / name, cluster.layout.data(name))
             await cluster.restart("all", wait=False)
-            async with AsyncClient(cluster.endpoints, timeout=30) as new:  # its write waits for the leader
+            # The write waits until there is a leader.
+            async with AsyncClient(cluster.endpoints, timeout=30) as new:
                 assert (await new.put("first", "")).revision > JUMP_SIZE > lost
             with pytest.raises(Compacted):
                 await asyncio.wait_for(anext(watch), 60)
@@ -94,13 +112,20 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
 
 
 def test_copies_start_without_an_absent_learner_and_say_that_numbers_may_repeat(tmp_path):
+    """The only voter starts from a copy while a learner is absent. It serves without the jump, and logs that.
+
+    A backup and a restore then raise the revision.
+    """
     with Nodes(tmp_path, 0) as nodes:
-        endpoint, data, backup = nodes.client["n1"], tmp_path / "n1", tmp_path / "backup"
+        endpoint = nodes.client["n1"]
+        data = tmp_path / "n1"
+        backup = tmp_path / "backup"
         with nodes.running("n1") as client:
             revision = client.put("k", "v").revision
             assert ask_raftkv(endpoint, "member", "add", "n2", "--peer", nodes.spare)[0] == 0
         shutil.copytree(data.rename(tmp_path / "copy"), data)
-        with nodes.running("n1", "--tick-ms=2") as client:  # it waits for the learner for a number of ticks
+        # The node waits for the learner for a fixed number of ticks, which this flag shortens.
+        with nodes.running("n1", "--tick-ms=2") as client:
             assert client.put("k", "w").revision == revision + 1
             nodes.wait_logged("n1", "revision_not_raised")
             assert ask_raftkv(endpoint, "snapshot", "save", backup)[0] == 0

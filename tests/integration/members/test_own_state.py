@@ -1,4 +1,7 @@
-"""A node that was removed, or that lacks the cluster's state, serves no data and says so."""
+"""A real node that was removed, or that lacks the cluster's state, serves no data and says so.
+
+`http(address, path, body)` calls a node's HTTP port, and returns the status and the text of the answer.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
+# This is a serializable read of the key "k", in base64. A healthy node answers it without asking the leader.
 STALE_READ = {"key": "aw==", "serializable": True}
 
 
@@ -36,17 +40,22 @@ def test_a_removed_node_ends_its_watches_and_fails_its_probes(tmp_path: Path) ->
             assert b"out of service: not a member" in watch.readline()
         for path in ("/health", "/health?serializable=true", "/readyz?exclude=linearizable_read"):
             status, text = http(removed, path)
-            assert (status, "not a member" in text) == (503, True), path
+            assert status == 503, path
+            assert "not a member" in text, path
         assert http(removed, "/v3/kv/range", STALE_READ)[0] == 503
         for path in ("/livez", "/version", "/metrics"):
             assert http(removed, path)[0] == 200, path
         assert "not a member" in http(removed, "/v3/maintenance/status", {})[1]
+        # A client that knows the removed node moves on to a member.
         with raftkv.Client([removed, nodes.client["n1"]], timeout=30) as client:
             client.put("k", "v")
 
 
 def test_a_joining_node_serves_nothing_before_it_has_the_state(tmp_path: Path) -> None:
-    """It hears of the cluster, but the leader dials an address at which nothing listens."""
+    """n2 joins, but advertises an address at which nothing listens, so the leader cannot send it the state.
+
+    When n2 then joins properly, the first stale read that it answers already has the key.
+    """
     with Nodes(tmp_path, 1) as nodes, raftkv.Client(nodes.endpoints, timeout=30) as client:
         nodes.start("n1")
         client.put("k", "v")
@@ -55,7 +64,8 @@ def test_a_joining_node_serves_nothing_before_it_has_the_state(tmp_path: Path) -
         until(lambda: http(joining, "/livez")[0] == 200)
         for path, body in (("/v3/kv/range", STALE_READ), ("/health?serializable=true", None), ("/readyz", None)):
             status, text = http(joining, path, body)
-            assert (status, "no state yet" in text) == (503, True), path
+            assert status == 503, path
+            assert "no state yet" in text, path
         nodes.kill("n2")
         client.cluster.remove("n2")
         shutil.rmtree(tmp_path / "n2")

@@ -1,4 +1,12 @@
-"""Nodes of a released version and of this one in one cluster, under load: on the way up and on the way back."""
+"""Nodes of a released version and of this one in one cluster, under load: on the way up and on the way back.
+
+The nodes are real processes. `release.command` runs the code of a release, and `NODE_COMMAND` runs today's.
+`first_release` is the oldest version that can be upgraded.
+
+`Callers` writes, reads, counts, watches and holds a lock during its block. When the block ends, it asserts that no call
+has failed, that every write was applied exactly once, that the watch has missed nothing, and that the lock was held
+throughout. These are the only assertions of the first two tests.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +26,10 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
 
 WRITES_BETWEEN = 30
-PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")  # flags, since they must reach an earlier release
+"""The number of writes that must succeed between two restarts."""
+
+# Long timeouts keep a busy machine from changing the leader. They are flags, since they must reach an old release.
+PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")
 
 
 async def switch(cluster: AsyncLocalCluster, callers: Callers, names: Sequence[str], command: Sequence[str]) -> None:
@@ -29,6 +40,7 @@ async def switch(cluster: AsyncLocalCluster, callers: Callers, names: Sequence[s
 
 
 async def leader_last(cluster: AsyncLocalCluster) -> list[str]:
+    """Return the names of the followers, and then that of the leader."""
     leader = await cluster.wait_leader()
     return [*(name for name in cluster.names if name != leader), leader]
 
@@ -49,7 +61,7 @@ async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Rele
 
 
 async def test_callers_notice_nothing_on_the_way_back(release: Release) -> None:
-    """While one node is old nothing new is switched on, so every other can go back; also when a new one led."""
+    """While one node is old, no new feature is enabled. So the others can go back, even after a new node has led."""
     async with (
         AsyncLocalCluster(3, command=release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
@@ -66,11 +78,12 @@ async def test_callers_notice_nothing_on_the_way_back(release: Release) -> None:
 
 
 def hashes_at(cluster: LocalCluster, revision: int) -> set[int]:
-    """What each node has stored up to a revision."""
+    """Return the distinct hashes that the nodes have for their data up to a revision."""
     hashes = set()
     for endpoint in cluster.endpoints:
         with Client([endpoint], timeout=30) as client:
-            client.get("k/0")  # answered once this node has applied all that was written before
+            # The node answers once it has applied all earlier writes.
+            client.get("k/0")
             hashes.update(each.hash for each in client.maintenance.hash_kv(revision))
     return hashes
 
@@ -88,7 +101,8 @@ def test_the_data_of_old_nodes_opens_in_new_ones(first_release: Release, tmp_pat
         deleted = written.pop("k/7")
         written["k/8"] = compacted
         hashes = hashes_at(cluster, compacted)
-        cluster.kill("n2")  # one whose log must be replayed
+        # The new code has to replay this node's log.
+        cluster.kill("n2")
         last = client.put("last", "1").revision
     with LocalCluster(directory=tmp_path / "c") as cluster, Client(cluster.endpoints, timeout=30) as client:
         assert {item.key.decode(): item.mod_revision for item in client.range("k/", prefix=True)} == written
@@ -102,7 +116,10 @@ def test_the_data_of_old_nodes_opens_in_new_ones(first_release: Release, tmp_pat
 
 
 def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release) -> None:
-    """An old node refuses such a grant where it applies it, and its state would differ."""
+    """Every node refuses a negative lease ID while one node is old.
+
+    An old node would refuse such a grant when it applies the entry, and its state would then differ.
+    """
     with (
         LocalCluster(3, command=first_release.command) as cluster,
         Client(cluster.endpoints, timeout=30) as client,
@@ -118,7 +135,8 @@ def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release)
         def is_granted() -> bool:
             try:
                 return bool(client.grant_lease(60, id=-255))
-            except InvalidRequest as error:  # until the cluster has a record of its stores
+            # The grant is refused until the cluster has recorded the data directories of its members.
+            except InvalidRequest as error:
                 assert error.code == "WRONG_VERSION"  # noqa: PT017
                 return False
 
@@ -147,7 +165,7 @@ async def test_an_upgrade_takes_followers_first_and_hands_over(first_release: Re
         assert {cluster.process(name).command[: len(NODE_COMMAND)] for name in cluster.names} == {NODE_COMMAND}
 
 
-# What a version may do that is no good: it is not there, ends at once, or runs and never serves.
+# These commands stand for bad versions. One is missing, one ends at once, and one runs but never serves.
 MISSING = ("/nowhere/python", "-m", "raftkv", "node")
 ENDS = (sys.executable, "-c", "raise SystemExit('this version is broken')")
 SILENT = (sys.executable, "-c", "import time; time.sleep(600)")
@@ -159,6 +177,7 @@ SILENT = (sys.executable, "-c", "import time; time.sleep(600)")
     ids=["missing", "ends", "silent"],
 )
 async def test_the_nodes_go_back_when_one_does_not_serve(command: Sequence[str], reason: str) -> None:
+    """The upgrade gives up on the first follower after at most 3 s, and all nodes run the previous command again."""
     async with (
         AsyncLocalCluster(3) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
@@ -176,6 +195,7 @@ async def test_the_nodes_go_back_when_one_does_not_serve(command: Sequence[str],
 async def test_nodes_that_were_upgraded_go_back_too(first_release: Release, tmp_path: Path) -> None:
     """The second node fails, so the first, which served, returns as well."""
     once = tmp_path / "once"
+    # `mkdir` succeeds only once, so the first node starts normally and the second exits with code 3.
     script = f'mkdir {once} || exec {sys.executable} -c "raise SystemExit(3)"; exec "$@"'
     command = ("sh", "-c", script, "sh", *NODE_COMMAND)
     steps: list[UpgradeStep] = []
