@@ -1,4 +1,12 @@
-"""Users, tokens and quotas through the life of a cluster: snapshots, failover, new members, restore, old versions."""
+"""Users, tokens and quotas through the life of a cluster: snapshots, failover, new members, restore, old versions.
+
+The nodes are real processes. `Login(channel, token)` calls gRPC methods by name without the SDK, so nothing logs in or
+retries by itself. `enable` adds root, turns authentication on, and returns root's login. `add_user(name,
+under(prefix))` adds a user who may read and write that prefix. Each password is "secret of NAME".
+
+`outcome` returns `OK` or the error's text: "permission denied" (`DENIED`), "user name is empty" (`NO_USER`) or "invalid
+auth token" (`BAD_TOKEN`).
+"""
 
 from __future__ import annotations
 
@@ -23,6 +31,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
+# The nodes hash passwords quickly, compact their logs every 10 entries, and return by themselves after a lost disk.
 ARGUMENTS = ("--bcrypt-cost=4", "--snapshot-entries=10", "--snapshot-catchup-entries=0", "--rejoin")
 ROOT = f"--user=root:{password_of('root')}"
 
@@ -33,6 +42,7 @@ def connect(endpoint: str) -> grpc.aio.Channel:
 
 
 async def check_restricted(endpoint: str, token: str) -> None:
+    """Assert that the node enforces the permissions of the user app and the quota of one key, and requires a user."""
     async with connect(endpoint) as channel:
         app = Login(channel, token)
         assert await app.outcome("Put", key=b"app/k") == OK
@@ -42,6 +52,8 @@ async def check_restricted(endpoint: str, token: str) -> None:
 
 
 async def test_the_activity_stream_ends_with_the_rights_of_its_user() -> None:
+    """An anonymous stream ends when authentication is enabled, and an administrator's when that user is deleted."""
+
     async def read_to_the_end(call: grpc.aio.UnaryStreamCall) -> str:
         try:
             async for _ in call:
@@ -68,6 +80,10 @@ async def test_the_activity_stream_ends_with_the_rights_of_its_user() -> None:
 
 
 async def test_a_session_from_before_authentication_belongs_to_nobody() -> None:
+    """A user who guesses a session of an earlier, anonymous client must not get that session's stored responses.
+
+    The stored response to the bank's second write has the old PIN.
+    """
     async with (
         AsyncLocalCluster(1, arguments=ARGUMENTS) as cluster,
         connect(cluster.endpoint("n1")) as channel,
@@ -78,6 +94,8 @@ async def test_a_session_from_before_authentication_belongs_to_nobody() -> None:
         root = await Login(channel).enable()
         await root.add_user("shop", under(b"shop/"))
         put = kv_pb2.PutRequest(key=b"shop/a").SerializeToString()
+        # A session's ID is the index of the log entry that opened it, shifted by 20 bits. The bank's is among the
+        # first.
         guesses = [
             {"id": index, "method": "SESSION_METHOD_PUT", "payload": put, "session": index << 20, "seq": 2}
             for index in range(1, 20)
@@ -91,6 +109,10 @@ async def test_a_session_from_before_authentication_belongs_to_nobody() -> None:
 
 
 async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) -> None:
+    """One token has the same rights on a follower, after a failover, after a snapshot, and on a new member.
+
+    A restored cluster keeps the users and the quota, but rejects the old token.
+    """
     async with AsyncLocalCluster(3, directory=tmp_path / "old", arguments=ARGUMENTS) as cluster:
         first = await cluster.wait_leader()
         other = next(name for name in cluster.names if name != first)
@@ -100,18 +122,21 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
             await root("QuotaSet", prefix=b"app/", max_keys=1)
             token = (await root.log_in("app")).token
             await check_restricted(cluster.endpoint(other), token)
+            # These writes make the nodes compact the entries that added the users.
             for _ in range(50):
                 await root("Put", key=b"other")
 
         await cluster.kill(first)
         await cluster.wait_leader(other_than=first, timeout_s=30)
         await check_restricted(cluster.endpoint(other), token)
+        # The old leader loses its disk, and gets the users from a snapshot.
         shutil.rmtree(cluster.layout.data(first))
         await cluster.restart(first)
         for event in ("snapshot_installed", '"store_on_record"', "rejoining"):
             await eventually(lambda event=event: event in cluster.log(first).read_text())
         await check_restricted(cluster.endpoint(first), token)
 
+        # A new node can join only after root has added it.
         endpoint = cluster.endpoint(other)
         as_root = ("--endpoints", endpoint, ROOT, "--timeout=30s")
         with Nodes(tmp_path, 3) as nodes:
@@ -122,6 +147,7 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
             await check_restricted(nodes.client["n4"], token)
             nodes.stop("n4")
         await asyncio.to_thread(run_raftkv, "snapshot", "save", tmp_path / "backup", *as_root, code=0)
+        # No log has a token or a password.
         logs = "".join(cluster.log(name).read_text() for name in cluster.names)
         assert token not in logs
         assert "secret of" not in logs
@@ -134,6 +160,10 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
 
 
 async def test_an_old_version_delays_the_first_user_and_cannot_return(first_release: Release) -> None:
+    """No role can be added while one node runs the first release, which has no authentication.
+
+    Once authentication is on, that release refuses the data directory.
+    """
     old = first_release.command
     async with AsyncLocalCluster(2, command=old) as cluster:
         await cluster.restart("n1", command=NODE_COMMAND)

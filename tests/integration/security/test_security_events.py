@@ -1,4 +1,9 @@
-"""What an operator learns about changes, refusals and the certificates of clients."""
+"""What an operator learns from a real node about changes, refusals and the certificates of clients.
+
+`ask_raftkv(endpoint, ...)` runs a command, and returns its exit code, stdout and stderr. `metric(address, name,
+**labels)` returns the sum of a metric's samples. `Authority(folder).issue(name)` makes a certificate for that user
+name.
+"""
 
 import logging
 import os
@@ -23,6 +28,7 @@ def nodes(tmp_path):
 
 
 def secure(nodes, *flags, tls=None):
+    """Start the nodes, and enable authentication with the users root and shop. shop may read and write shop/."""
     for name in nodes.names:
         nodes.start(name, "--bcrypt-cost=4", *flags)
     with Client(nodes.endpoints, tls=tls, timeout=60) as client:
@@ -39,6 +45,7 @@ def connect(nodes, user, password=PASSWORD, **options):
 
 
 def logged(nodes, event, **fields):
+    """Return the lines of that event in n1's log that have these fields."""
     return [each for each in facts(nodes, "n1", event) if fields.items() <= each.items()]
 
 
@@ -53,6 +60,8 @@ def test_changes_and_backups_are_logged_with_user_address_and_result(nodes, tmp_
         "auth disable",
     ):
         ask_raftkv(nodes.client["n1"], *words.split(), "--user", f"root:{PASSWORD}")
+    # A node that joins through the peer port is added without a user. Its line is the last, so the log is then
+    # complete.
     nodes.start("n2", "--join", nodes.peer["n1"])
     until(lambda: logged(nodes, "audit", method="MemberAdd", user="", subject="n2", result="OK"))
     lines = logged(nodes, "audit", user="root")
@@ -65,11 +74,16 @@ def test_changes_and_backups_are_logged_with_user_address_and_result(nodes, tmp_
         ("AuthDisable", None, "OK"),
     ]
     assert all(each["address"].startswith("127.0.0.1:") for each in lines)
+    # The permission that `secure` has granted is logged with its range.
     assert logged(nodes, "audit", role="shop", permission="READWRITE", key="shop/", range_end="shop0")
     assert PASSWORD not in nodes.log("n1")
 
 
 def test_refusals_are_counted_on_every_path_and_logged_at_a_bounded_rate(nodes):
+    """Two logins fail, 52 calls of shop are denied, and a token is invalid. All are logged, but not every repetition.
+
+    The log never has a denied key or the password, even if the password was typed as the user name or the token.
+    """
     secure(nodes)
     for user, password in (("shop", PASSWORD + "!"), (PASSWORD, "shop")):
         with connect(nodes, user, password) as client, pytest.raises(Unauthenticated):
@@ -82,6 +96,7 @@ def test_refusals_are_counted_on_every_path_and_logged_at_a_bounded_rate(nodes):
             next(iter(watch))
     assert http(nodes.client["n1"], "/v3/kv/range", {"key": "YQ=="}, token=PASSWORD)[0] == 401
     until(lambda: logged(nodes, "login_needed", reason="INVALID_AUTH_TOKEN"))
+    # The name of an unknown user is left out, because it may be a password.
     assert {each["user"] for each in logged(nodes, "login_failed")} == {"shop", ""}
     denied = logged(nodes, "call_denied", user="shop")
     assert {each["method"] for each in denied} == {"Put", "AuthDisable", "Watch"}
@@ -94,6 +109,10 @@ def test_refusals_are_counted_on_every_path_and_logged_at_a_bounded_rate(nodes):
 
 @pytest.mark.parametrize("flags", [(), ("--strict-auth",)])
 def test_a_passing_check_is_no_refusal(nodes, flags):
+    """`raftkv health` and `raftkv doctor` cause no counted failure, as root, as shop, or without a user.
+
+    With --strict-auth, the commands need a user.
+    """
     secure(nodes, f"--listen-metrics={nodes.spare}", *flags)
     before = metric(nodes.spare, "raftkv_auth_failures_total")
     for login in (f"--user=root:{PASSWORD}", f"--user=shop:{PASSWORD}", *([] if flags else [""])):
@@ -106,6 +125,7 @@ def test_a_passing_check_is_no_refusal(nodes, flags):
 
 @pytest.mark.parametrize("log_format", ["json", "console"])
 def test_a_name_cannot_forge_a_line(nodes, log_format):
+    """Six role names have a line break or a control character. Each stays in the printable line of its `RoleAdd`."""
     nodes.start("n1", f"--log-format={log_format}")
     with Client(nodes.endpoints, timeout=60) as client:
         for separator in "\n\r\x0b\x85\u2028\x1b":
@@ -115,6 +135,10 @@ def test_a_name_cannot_forge_a_line(nodes, log_format):
 
 
 def test_an_expired_certificate_is_named_to_root_and_the_sdk_says_why_it_is_refused(nodes, tmp_path, caplog):
+    """The certificate of shop expires while shop is connected, and a restart of the node then ends that connection.
+
+    Doctor reports both stages to every caller, but only root sees the certificate's name and the client's address.
+    """
     authority = Authority(tmp_path / "certificates")
     own, root, other = map(authority.issue, ("n1", "root", "other"))
     flags = f"--cert-file={own.cert}", f"--key-file={own.key}", f"--trusted-ca-file={own.ca}", "--client-cert-auth"
@@ -130,12 +154,14 @@ def test_an_expired_certificate_is_named_to_root_and_the_sdk_says_why_it_is_refu
     assert "client_certificate" not in doctor(root)
     with Client(nodes.endpoints, tls=tls(authority.issue("shop", valid_for=timedelta(seconds=6)))) as shop:
         shop.put("shop/k", "")
+        # The open connection outlives the certificate, and keeps working.
         until(lambda: "client_certificate_outlived" in doctor(other))
         assert "client_certificate_expired" not in doctor(root)
         assert "'shop'" in doctor(root)
         assert "'shop'" in doctor(other, f"--user=root:{PASSWORD}")
         assert "shop" not in doctor(other)
         shop.put("shop/k", "")
+        # After the restart, the handshake fails, and the SDK logs the reason.
         nodes.stop("n1")
         nodes.start("n1", *flags)
         until(lambda: any(e.levelno == logging.WARNING and "certificate expired" in e.message for e in caplog.records))
@@ -147,6 +173,7 @@ def test_an_expired_certificate_is_named_to_root_and_the_sdk_says_why_it_is_refu
 
 
 def test_the_jwt_key_changes_with_a_restart_of_all_nodes(tmp_path):
+    """A client whose token was signed with the old key logs in again by itself, and keeps its lock and its watch."""
     (key := tmp_path / "jwt").write_text(os.urandom(32).hex())
     flag = f"--auth-token=jwt,priv-key={key},sign-method=HS256"
     with Nodes(tmp_path, 3) as nodes:

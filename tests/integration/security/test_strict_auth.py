@@ -1,4 +1,10 @@
-"""raftkv with --strict-auth shows its status only to users, and etcd 3.5.30 only to root."""
+"""raftkv with --strict-auth shows its status only to users, and etcd 3.5.30 only to root.
+
+The nodes are real processes. "user name is empty" is etcd's error for a call without a user. `ask_raftkv(endpoint,
+...)` runs a command and returns its exit code, stdout and stderr, and `run_on_terminal` returns what a command shows on
+a terminal. Of the dashboard's API, `read_until` reads frames of the cluster's state until one meets a condition, and
+`answer` returns the status and the error of a request. A frame `is_whole` if there is a leader and all nodes are up.
+"""
 
 import json
 import urllib.request
@@ -22,6 +28,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300
 
 
 def secure(cluster):
+    """Enable authentication with the users root and web, whose password is "secret". web may read and write web/."""
     with Client(cluster.endpoints, timeout=60) as client:
         for user in ("root", "web"):
             client.auth.add_user(user, "secret")
@@ -41,6 +48,7 @@ def connect(cluster, user):
 
 
 def leader_index(cluster):
+    """Wait for a leader, and return its position in the cluster's endpoints."""
     with connect(cluster, "root") as root:
 
         def leaders():
@@ -53,12 +61,14 @@ def leader_index(cluster):
 
 @pytest.fixture(scope="module")
 def node():
+    """A single node with --strict-auth and the users of `secure`, which the tests share."""
     with strict_cluster(1) as cluster:
         secure(cluster)
         yield cluster
 
 
 def test_each_request_needs_its_user(node):
+    """The member list and the status need any user. The list of leases and the status of auth need root."""
     with Client(node.endpoints, timeout=60) as anyone, connect(node, "web") as web, connect(node, "root") as root:
         for call in (anyone.cluster.members, anyone.auth.status):
             with pytest.raises(Unauthenticated):
@@ -75,6 +85,7 @@ def test_each_request_needs_its_user(node):
 
 
 def test_a_password_discovers_members_although_the_certificate_names_no_user(tmp_path):
+    """The client is given only n1, and its certificate is for "nobody". It lists the members as root, and finds n2."""
     authority = Authority(tmp_path / "tls")
     files = authority.issue("nobody", hosts=())
     tls = TLS(ca=files.ca, cert=files.cert, key=files.key)
@@ -111,6 +122,7 @@ def test_any_user_may_run_the_commands_that_show_the_status(node):
 
 
 def test_a_node_that_joins_is_sent_to_the_peer_port(node, tmp_path):
+    """A joining node has no user and cannot use the client port. Its error and `member add` name the peer port."""
     client, peer = (f"127.0.0.1:{own_port()}" for _ in range(2))
     flags = ["--name=n2", f"--data-dir={tmp_path}", f"--listen-client={client}", f"--listen-peer={peer}"]
     assert "give --join a member's peer address" in run_raftkv("node", *flags, "--join", node.endpoints[0]).stderr
@@ -120,6 +132,7 @@ def test_a_node_that_joins_is_sent_to_the_peer_port(node, tmp_path):
 
 
 def dashboard_of_web(cluster):
+    """Return a context manager that runs `raftkv dashboard` as the user web, and yields its URL."""
     terminal = Terminal(cluster.directory / "none", **cluster.layout.client_environment())
     return serving(terminal, "dashboard", "--no-open", "--user", "web:secret")
 
@@ -143,21 +156,33 @@ def test_the_commands_and_the_dashboard_say_that_etcd_hides_its_leader():
 
 @pytest.mark.parametrize("kind", ["raftkv", ETCD_3_5])
 def test_an_ordinary_user_fails_over_and_root_sees_a_node_without_a_quorum(kind):
+    """web keeps writing when the leader dies, although etcd hides its status from that user.
+
+    After a second node has died, root sees that the last node has no leader. web sees that status only on raftkv.
+    """
     with strict_cluster(3, kind) as cluster:
         secure(cluster)
         with connect(cluster, "web") as web, connect(cluster, "root") as root:
             pool = web._wrapped._context.pool
             web.put("web/a", "1")
+            # The client must know all members before the leader dies.
             until(lambda: pool.view.cluster_id and all(endpoint.member_id for endpoint in pool.endpoints))
             first = leader_index(cluster)
             cluster.kill(cluster.names[first])
             until(lambda: not pool.endpoints[first].is_ready())
-            web.put("web/a", "2")  # an etcd follower would forward this to the dead leader, and lose it
+            # The client has noticed the leader's death. Before that, an etcd follower would forward this write to the
+            # dead leader and lose it.
+            web.put("web/a", "2")
             assert web.get("web/a").version == 2
 
+            # Root logs in again while there is a quorum. The indexes first - 1 and first - 2 are those of the two other
+            # nodes.
             root.get("web/a")
             cluster.kill(cluster.names[first - 1])
             last = first - 2
             until(lambda: (status := root.cluster.status()[last].status) and not status.leader)
             seen = web.cluster.status()[last]
-            assert seen.status if kind == "raftkv" else "permission denied" in seen.error
+            if kind == "raftkv":
+                assert seen.status
+            else:
+                assert "permission denied" in seen.error

@@ -1,4 +1,9 @@
-"""Nodes with TLS: who gets in, what the others are told, new certificates, and the move from plain text."""
+"""Real nodes with TLS: who gets in, what the others are told, new certificates, and the move from plain text.
+
+`Authority(folder)` is a new CA, and its `issue(name)` returns the paths `ca`, `cert` and `key` of a certificate with
+that common name. Nodes accept only the name `NODE_NAME` from a peer. `node_arguments()` returns the flags for mutual
+TLS on both ports. `wait_logged(name, text)` waits until a node's log has the text, and fails after 60 s.
+"""
 
 import os
 import shutil
@@ -30,11 +35,13 @@ def authority(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def user(authority):
+    """The certificate of the client alice."""
     return authority.issue("alice", hosts=())
 
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory, authority, user):
+    """Three nodes with mutual TLS, which the tests share."""
     with Nodes(tmp_path_factory.mktemp("nodes"), 3) as nodes:
         nodes.files = authority.issue(NODE_NAME)
         for name in nodes.names:
@@ -49,6 +56,7 @@ def client_of(endpoints, files, timeout=60.0):
 
 
 def command(endpoint, files, *words):
+    """Run a `raftkv` command with a client certificate, assert that it succeeds, and return its output."""
     flags = [f"--endpoints={endpoint}", f"--cacert={files.ca}", f"--cert={files.cert}", f"--key={files.key}"]
     return run_raftkv(*words, *flags, "--timeout=30s", code=0).stdout
 
@@ -73,7 +81,9 @@ def test_every_node_serves_grpc_and_http_and_lists_https(secured, user):
             client.put("large", endpoint * 50_000)
             assert client.get("large").text == endpoint * 50_000
             urls = [url for each in client.cluster.members() for url in (*each.client_urls, *each.peer_urls)]
+            # Each of the three members has a client URL and a peer URL.
             assert [url.split(":")[0] for url in urls] == ["https"] * 6
+        # The key is "large" in base64.
         with urllib.request.urlopen(
             f"https://{endpoint}/v3/kv/range", b'{"key":"bGFyZ2U="}', context=context
         ) as answer:
@@ -82,6 +92,7 @@ def test_every_node_serves_grpc_and_http_and_lists_https(secured, user):
 
 @pytest.mark.parametrize("port", ["client", "peer"])
 def test_both_sides_learn_why_a_certificate_is_refused(secured, authority, user, tmp_path, port):
+    """The caller has no certificate, one of another CA, or an expired one. It gets an alert, and the node logs why."""
     name = {"client": "n1", "peer": "n2"}[port]
     for files, alert, logged in (
         (None, "CERTIFICATE_REQUIRED", "peer did not return a certificate"),
@@ -148,10 +159,16 @@ def test_a_node_joins_over_tls(secured, user):
 
 
 def test_changed_files_serve_new_connections_and_old_ones_go_on(tmp_path):
+    """The certificate file is replaced before the key file. The node keeps the old pair until both files match.
+
+    The new certificate is valid for only 29 days, so the node's warning `certificate_expires` shows that it was loaded.
+    """
     authority = Authority(tmp_path / "certificates")
-    files, renewed = authority.issue("first"), authority.issue("second", valid_for=timedelta(days=29))
+    files = authority.issue("first")
+    renewed = authority.issue("second", valid_for=timedelta(days=29))
 
     def presented():
+        """Return the common name that the node shows to a new connection."""
         with connect(nodes.client["n1"], context_of(files.ca)) as connection:
             return connection.getpeercert()["subject"][0][0][1]
 
@@ -183,7 +200,10 @@ def test_a_peer_with_a_certificate_for_another_name_is_not_called_even_in_plain_
 
 @pytest.mark.system
 def test_a_node_that_others_can_reach_says_so(tmp_path):
-    """In a network of its own, so that no other machine really can."""
+    """A node that listens on all addresses without TLS warns once in its log and once in `raftkv status`.
+
+    It runs in a network namespace of its own, so that no other machine can really reach it.
+    """
     script = """ip link set lo up
     "$0" -m raftkv node --name n1 --data-dir "$1" --listen-client 0.0.0.0:2379 &
     "$0" -m raftkv get k --timeout 60s && "$0" -m raftkv status
@@ -192,6 +212,7 @@ def test_a_node_that_others_can_reach_says_so(tmp_path):
     environment = {**os.environ, "RAFTKV_ENDPOINTS": "127.0.0.1:2379"}
     lines = subprocess.check_output(unshare, stderr=subprocess.STDOUT, text=True, env=environment).splitlines()
     warnings = [line for line in lines if "clients reach 0.0.0.0:2379 without TLS and authentication" in line]
+    # One warning is the log's event `node_exposed`, and the other is the command's.
     assert sorted("node_exposed" in line for line in warnings) == [False, True], lines
 
 
@@ -205,11 +226,13 @@ def test_a_bad_file_ends_the_start_before_anything_is_made(tmp_path, user):
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # it starts a dozen nodes, one after another
 def test_a_cluster_moves_to_tls_while_it_takes_writes(tmp_path):
+    """A first rolling restart adds TLS beside plain text, and a second ends plain text. No write fails or repeats."""
     authority = Authority(tmp_path / "certificates")
-    flags, user = authority.issue(NODE_NAME).node_arguments(), authority.issue("alice")
+    flags = authority.issue(NODE_NAME).node_arguments()
+    user = authority.issue("alice")
 
     def restart_all(client, *flags):
-        """Returns how many writes were acknowledged meanwhile."""
+        """Restart each node with `flags` while `client` writes, and return the number of acknowledged writes."""
         stop = threading.Event()
 
         def write():
