@@ -1,4 +1,8 @@
-"""Machines for the commands of docs/operate/production.md: each is a directory, a loopback address and a shell."""
+"""Machines for the commands of docs/operate/production.md: each is a directory, a loopback address and a shell.
+
+The shell, pip, openssl and the nodes are real. `systemctl` is the script beside this file, `useradd` does nothing, and
+`scp` copies into another machine's directory. `Machine.localized` rewrites the page's paths, addresses and ports.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ def hand_over(directory: Path) -> None:
 
 
 class Machine:
-    """Its shell keeps variables from one command to the next. Leaving `with` kills all that the shell has started.
+    """A shell that keeps its variables between commands. Leaving `with` kills all that the shell has started.
 
     Args:
         root: stands for `/`.
@@ -40,7 +44,9 @@ class Machine:
     """
 
     def __init__(self, root: Path, versions: Path, ports: dict[str, int]) -> None:
-        self.root, self.versions, self.ports = root, versions, ports
+        self.root = root
+        self.versions = versions
+        self.ports = ports
         self.address = root.name
         self.home = root / "home"
         for folder in ("bin", "etc/systemd/system", "home", "opt/raftkv", "run", "var/lib", "var/tmp"):

@@ -1,5 +1,9 @@
 #!/usr/bin/python3
-"""Stands in for systemctl on the machine whose files are below $MACHINE. It runs units without a sandbox."""
+"""Stands in for systemctl on the machine whose files are below $MACHINE.
+
+It reads the real unit files and runs their commands, but without a sandbox, a change of user or automatic restarts.
+Timers never elapse.
+"""
 
 import os
 import re
@@ -16,6 +20,8 @@ MACHINE = Path(os.environ["MACHINE"])
 
 
 class Service:
+    """One unit file with its drop-ins. `start`, `stop`, `restart`, `reload` and `enable` are the verbs of systemctl."""
+
     def __init__(self, name):
         self.credentials = MACHINE / "run" / f"{name}.credentials"
         self.pid_file = MACHINE / "run" / f"{name}.pid"
@@ -28,6 +34,7 @@ class Service:
         return re.findall(f"^{key}=(.*)$", self.text, re.MULTILINE)
 
     def spawn(self, key, **variables):
+        """Start the command of the unit's setting `key`, with the unit's environment and `variables`."""
         lines = self.values("Environment")
         for name in self.values("EnvironmentFile"):
             if not name.startswith("-") or Path(name[1:]).exists():

@@ -1,4 +1,12 @@
-"""The commands of docs/operate/production.md, as they stand there, with real virtual environments and units."""
+"""The commands of docs/operate/production.md, as they stand there, with real virtual environments and units.
+
+A `Machine` is a directory, a loopback address and a shell, with a script in place of systemctl. Its `run` asserts that
+every command succeeds and returns the output, so `if COMMAND; then false; fi` asserts that a command fails. `pid` is
+its node's process, `log()` is that node's log, and `backups` lists its backup files in order.
+
+The page creates the user shop, who may use only keys under shop/, and puts shop/greeting=hello. Then it takes the first
+backup, and keeps the newest 48.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +33,11 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.full, pytest.mark.system, pytest.mark.timeout(1200)]
 
 PAGE = places.production_commands()
+"""The blocks of commands under each heading of the page."""
 NEW = raftkv.__version__
 OLD = LAST if LAST != NEW else list(VERSIONS)[-2]
 AS_SHOP = "--cacert ca.pem --cert shop.pem --key shop-key.pem --endpoints https://$N1:2379"
-# Python runs this line of a .pth file at each start.
+# Python runs this line of a .pth file at each start. In a node's worker process, it logs where the code comes from.
 NOTE_WORKERS = (
     "import os, sys; sys.orig_argv[1:3] == ['-P', '-m'] and "
     "os.write(2, f'worker of {sys.prefix} imports from {os.environ[\"PYTHONPATH\"]}\\n'.encode())\n"
@@ -47,7 +56,8 @@ def open_directory():
 def versions():
     """The previous release and this checkout, installed as the page says."""
     with open_directory() as directory, Machine(directory / "builder", directory, {"2379": 0}) as builder:
-        old, new = builder.home / OLD, builder.home / NEW
+        old = builder.home / OLD
+        new = builder.home / NEW
         old.mkdir()
         archive = subprocess.check_output(["git", "archive", VERSIONS[OLD]["commit"]], cwd=ROOT)
         subprocess.run(["tar", "x"], cwd=old, input=archive, check=True)
@@ -61,13 +71,19 @@ def versions():
         yield directory
 
 
-class Site:
-    """Three machines, and a workstation that has the CA, Prometheus and the application."""
+class Installation:
+    """Three machines, and a workstation that has the CA, Prometheus and the application.
+
+    `unused` holds the page's blocks of commands that have not been run yet.
+    """
 
     def __init__(self, workstation, machines):
-        self.workstation, self.machines, self.first = workstation, machines, machines[0]
+        self.workstation = workstation
+        self.machines = machines
+        self.first = machines[0]
         self.unused = {block for blocks in PAGE.values() for block in blocks} - set(PAGE["Install a version"])
-        self.unused -= set(PAGE["Mount the data disk"])  # it needs root; see tests/guest
+        # Mounting needs root, so tests/guest runs that block.
+        self.unused -= set(PAGE["Mount the data disk"])
 
     def follow(self, heading, number, *machines):
         """Run one block of a section on these machines, or on all three. Return the last output."""
@@ -76,6 +92,7 @@ class Site:
         return [machine.run(block) for machine in machines or self.machines][-1]
 
     def set_up(self, version):
+        """Follow the page from empty machines to a cluster with TLS, users and scheduled backups."""
         self.follow("Name the machines", 0, self.workstation, *self.machines)
         self.follow("Name the machines", 1)
         for number, machine in enumerate(self.machines, 1):
@@ -92,10 +109,11 @@ class Site:
         self.follow("Schedule backups", 0)
 
     def refusal(self, command):
-        """What the application is told for a command that must fail."""
+        """Run a command as the user shop, assert that it fails, and return its output."""
         return self.workstation.run(f"if raftkv {command} {AS_SHOP}; then false; fi")
 
     def values(self, key):
+        """Return the distinct values that the three machines read for a key."""
         return {machine.run(f"raftkv get {key} --print-value-only").strip() for machine in self.machines}
 
 
@@ -105,7 +123,7 @@ def site(versions):
     with open_directory() as directory, contextlib.ExitStack() as stack:
         names = ("workstation", *ADDRESSES.values())
         workstation, *machines = (stack.enter_context(Machine(directory / name, versions, ports)) for name in names)
-        yield Site(workstation, machines)
+        yield Installation(workstation, machines)
 
 
 def presented(site, machine):
@@ -121,6 +139,7 @@ def presented(site, machine):
 
 
 def check_monitoring(site):
+    """Run Prometheus with the page's configuration, until it sees that all three nodes have a leader."""
     shutil.copy(places.FOLDER / "observe/alerts.yml", site.workstation.home / "raftkv-ca")
     site.follow("Monitor", 0, site.workstation)
     address = f"127.0.0.1:{own_port()}"
@@ -136,6 +155,7 @@ def check_monitoring(site):
 
 
 def check_retention(site):
+    """Plant 60 old backups and a foreign file. The next run must keep that file and the newest 48 backups."""
     machine = site.first
     [first] = machine.backups
     for hour in range(60):
@@ -151,6 +171,7 @@ def check_retention(site):
 
 
 def check_renewal(site):
+    """Renew the certificates as the page says. Each node must show its new one without a restart."""
     before = [(machine.pid, presented(site, machine)) for machine in site.machines]
     site.follow("Issue certificates", 1, site.workstation)
     site.follow("Configure the machines", 1)
@@ -163,6 +184,7 @@ def check_renewal(site):
 
 
 def check_restore(site):
+    """Stop the nodes, and restore the last backup as the page says. Its data and its users must be back."""
     for machine in site.machines:
         shutil.copy(site.first.backups[-1], machine.home / "restore.backup")
         hand_over(machine.home)
@@ -187,12 +209,14 @@ def test_from_empty_machines_to_a_restored_cluster(site):
     site.set_up(NEW)
     for machine in site.machines:
         assert psutil.Process(machine.pid).uids().effective != 0
-        # Doctor requires this too, but not on loopback.
+        # The node must run with this setting. Doctor requires it too, but not on loopback.
         assert "RAFTKV_INITIAL_CLUSTER_STATE=existing" in machine.run(f"cat /proc/{machine.pid}/environ")
     assert "permission denied" in site.refusal("put other 1")
+    # A client without a certificate is refused.
     site.workstation.run("if raftkv health --cacert ca.pem --endpoints https://$N1:2379 --timeout 2s; then false; fi")
     check_monitoring(site)
     check_retention(site)
+    # The rehearsal reads the backup's value, and leaves the running cluster alone.
     site.first.run("raftkv put shop/greeting 'after the backup'")
     assert site.follow("Rehearse a restore", 0, site.first).endswith("hello")
     assert site.values("shop/greeting") == {"after the backup"}
@@ -204,7 +228,12 @@ def test_from_empty_machines_to_a_restored_cluster(site):
 
 
 def check_workers_keep_their_version(machine, running, other):
-    machine.run(f"raftkv put shop/running {running}")  # or the node reuses its last snapshot, and starts no worker
+    """Point the link /opt/raftkv/current at the `other` version, and make the running node start a worker.
+
+    The worker must use the code of the version `running`.
+    """
+    # Without a new write, the node would reuse its last snapshot and start no worker.
+    machine.run(f"raftkv put shop/running {running}")
     logged = len(machine.log())
     machine.run(
         f"VERSION={other}; ln -sfn /opt/raftkv/$VERSION /opt/raftkv/current; raftkv snapshot save ~/{other}.backup"
