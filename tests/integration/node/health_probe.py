@@ -1,4 +1,7 @@
-"""A gRPC probe as the kubelet makes it: ADDRESS SERVICE [SECONDS]. Exit code 0: SERVING, if need be within SECONDS."""
+"""A gRPC health probe like the kubelet's: health_probe.py ADDRESS SERVICE [SECONDS].
+
+The exit code is 0 if the service is SERVING, at once or within SECONDS.
+"""
 
 from __future__ import annotations
 

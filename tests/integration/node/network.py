@@ -1,4 +1,4 @@
-"""A network of its own for node processes, on loopback, where a name resolves from the moment that the test says so."""
+"""A private network for real node processes, in which a host name resolves only once the test has published it."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ exec cat
 
 
 class Network:
-    """Linux namespaces of a network and of mounts, with an /etc/hosts that only the processes in them see.
+    """Linux network and mount namespaces, with only loopback and with an /etc/hosts that only their processes see.
 
-    They need no rights where users may make namespaces. No name is asked of a DNS server, and the ports are free.
+    They need no privileges where users may create namespaces. No DNS server is asked, and all ports are free.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -52,15 +52,16 @@ class Network:
             process.kill()
         for process in self._started:
             process.wait()
-        self._holder.communicate()  # the end of its input ends it
+        # The holder exits at the end of its input.
+        self._holder.communicate()
 
     def publish(self, name: str, address: str) -> None:
-        """From now on `name` resolves."""
+        """Make `name` resolve to `address`."""
         with self._hosts.open("a") as hosts:
             hosts.write(f"{address} {name}\n")
 
     def start(self, command: tuple[str, ...], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
-        """Start a process that ends with this one at the latest; what it says is added to `log`."""
+        """Start a process that ends with the test's process at the latest. Its output is appended to `log`."""
         tied = {**self._environment(), **environment, "RAFTKV_LIFELINE": f"parent={os.getpid()}"}
         with log.open("ab") as output:
             process = subprocess.Popen(self.inside(command), env=tied, stdout=output, stderr=output)

@@ -1,4 +1,8 @@
-"""A directory's name may be any bytes that the file system accepts, even if they are not UTF-8."""
+"""A directory's name may be any bytes that the file system accepts, even if they are not UTF-8.
+
+`Nodes(directory, 1)` runs real nodes whose data directories are `directory/NAME`. `nodes.running` runs one during a
+block and yields a client of it. With the flags `OFTEN`, a node compacts its Raft log after every 20 entries.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,7 @@ with LocalCluster(1) as cluster, raftkv.Client(cluster.endpoints, timeout=30) as
 
 
 def test_a_node_whose_disk_fails_there_says_why_it_stops(directory: Path) -> None:
+    """A write exceeds a limit on the size of files. The node exits with 70, and names the path in escaped form."""
     with Nodes(directory, 1) as nodes:
         nodes.start("n1")
         with raftkv.Client(nodes.endpoints, timeout=30) as client:

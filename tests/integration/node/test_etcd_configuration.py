@@ -1,4 +1,9 @@
-"""Real nodes that are configured like etcd, or are pointed at its data."""
+"""Real nodes that are configured like etcd, or are pointed at its data.
+
+`Nodes` reserves a client and a peer address for each founder and for one more node, and one spare address.
+`wait_logged` waits until a node's log has a text. `run_raftkv(..., code=1)` asserts that a command exits with that
+code.
+"""
 
 import json
 import os
@@ -23,10 +28,12 @@ def make_etcd_dir(path):
 
 
 def tree(path):
+    """Return the mode and the modification time of everything below `path`."""
     return {each: (each.stat().st_mode, each.stat().st_mtime_ns) for each in path.rglob("*")}
 
 
 def test_etcds_data_is_refused_and_untouched(tmp_path):
+    """A data directory is refused if it is etcd's, lies just above etcd's, or lies inside it."""
     etcd_dir = tmp_path / "lib/etcd/default"
     make_etcd_dir(etcd_dir)
     before = tree(tmp_path / "lib")
@@ -55,6 +62,7 @@ def test_data_that_was_stored_beside_etcds_still_opens(tmp_path):
 
 
 def test_members_with_several_addresses(tmp_path):
+    """With etcd's flags, two founders and an added member each advertise two URLs, and the member list has both."""
     with Nodes(tmp_path, 2) as nodes, raftkv.Client(nodes.endpoints, timeout=60) as client:
 
         def urls(address):
@@ -74,6 +82,7 @@ def test_members_with_several_addresses(tmp_path):
             start(name, nodes.names)
         until(lambda: all(member.client_urls for member in client.cluster.members()))
         add = ("member", "add", "n3", "--peer", urls(nodes.peer["n3"])[1])
+        # An attempt that reports an error may still have added the member.
         until(lambda: ask_raftkv(nodes.client["n1"], *add)[0] == 0 or len(client.cluster.members()) == 3)
         start("n3", ["n1", "n2", "n3"], "--initial-cluster-state=existing")
         expected = {name: (urls(nodes.client[name]), urls(nodes.peer[name])) for name in ("n1", "n2", "n3")}
@@ -81,17 +90,25 @@ def test_members_with_several_addresses(tmp_path):
 
 
 def test_a_local_cluster_ignores_etcds_variables(tmp_path, monkeypatch):
-    monkeypatch.setenv("ETCD_AUTO_TLS", "true")  # this would stop a node
+    # A node that saw this variable would refuse to start.
+    monkeypatch.setenv("ETCD_AUTO_TLS", "true")
     with LocalCluster(1, directory=tmp_path) as cluster, raftkv.Client(cluster.endpoints, timeout=60) as client:
         client.put("k", "v")
 
 
 @pytest.mark.system
 def test_variables_secure_a_node_and_curl_reaches_it_over_http2(tmp_path, monkeypatch):
+    """ETCD_* variables give a node a TLS port and a plain port, both for clients and for metrics.
+
+    `curl` returns the body, followed by a line with the HTTP version and the status. The status 000 means no answer.
+    """
     files = Authority(tmp_path / "tls").issue("node")
     with Nodes(tmp_path, 1) as nodes:
-        secure, plain = f"https://{nodes.client['n1']}", f"http://{nodes.client['n2']}"
-        secure_metrics, plain_metrics = f"https://{nodes.peer['n2']}", f"http://{nodes.spare}"
+        # n2 never runs, so its addresses serve as further addresses of n1.
+        secure = f"https://{nodes.client['n1']}"
+        plain = f"http://{nodes.client['n2']}"
+        secure_metrics = f"https://{nodes.peer['n2']}"
+        plain_metrics = f"http://{nodes.spare}"
         for name, value in {
             "CERT_FILE": files.cert,
             "KEY_FILE": files.key,
@@ -109,13 +126,16 @@ def test_variables_secure_a_node_and_curl_reaches_it_over_http2(tmp_path, monkey
             words = [*command, "-w", "\n%{http_version} %{http_code}", *words]
             return subprocess.run(words, capture_output=True, text=True, check=False).stdout
 
+        # The plain ports answer anybody in HTTP/1.1.
         until(lambda: curl(anonymous, f"{plain_metrics}/readyz").endswith("1.1 200"))
         assert curl(anonymous, f"{plain}/version").endswith("1.1 200")
+        # The TLS ports need a client certificate, and speak HTTP/2.
         for url in (secure, secure_metrics):
             assert curl(anonymous, f"{url}/version").endswith(" 000")
             assert curl(known, f"{url}/version").endswith("\n2 200")
             assert "etcd_server_has_leader" in curl(known, f"{url}/metrics")
             until(lambda url=url: curl(known, f"{url}/health").endswith("\n2 200"))
+        # A large value passes through a watch on the key "k", and back through a put of the key "l".
         watch = [*known, f"{secure}/v3/watch", "-d", '{"create_request":{"key":"aw==","start_revision":1}}']
         with subprocess.Popen(watch, stdout=subprocess.PIPE) as watcher:
             try:
@@ -126,8 +146,10 @@ def test_variables_secure_a_node_and_curl_reaches_it_over_http2(tmp_path, monkey
                 (event,) = json.loads(watcher.stdout.readline())["result"]["events"]
                 (tmp_path / "put").write_text(json.dumps({"key": "bA==", "value": event["kv"]["value"]}))
                 assert curl(known, f"{secure}/v3/kv/put", "-d", f"@{tmp_path / 'put'}").endswith("\n2 200")
-                (tmp_path / "put").write_text("x" * 6_000_000)  # refused before curl has sent it all
+                # The node refuses this request before curl has sent all of it, so curl may miss the answer at first.
+                (tmp_path / "put").write_text("x" * 6_000_000)
                 until(lambda: "larger than max" in curl(known, f"{secure}/v3/kv/put", "-d", f"@{tmp_path / 'put'}"))
+                # A stopping node ends the watch with an error.
                 nodes.stop("n1")
                 assert b"error" in watcher.stdout.read()
             finally:

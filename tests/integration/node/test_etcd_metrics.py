@@ -1,4 +1,9 @@
-"""The metrics with etcd's names are true, and agree with a real etcd."""
+"""The metrics with etcd's names are true, and agree with a real etcd.
+
+`node` is the address of one real node, which the tests share and which runs with `PATCHED`. `metric(address, name,
+**labels)` returns the sum of a metric's samples. `ask` sends an HTTP request and returns the status and the body,
+`post` calls a route under /v3/ that must succeed, and `opened` yields a response, of which `result` reads one message.
+"""
 
 import gzip
 import re
@@ -55,9 +60,10 @@ def node(nodes):
 
 
 def growth_by_request(address):
-    """Send requests of every shape, and return how each of them changed `COUNTS`."""
+    """Send requests of every shape, and return how much each of them has changed each metric of `COUNTS`."""
     a, b, c = ({"key": b64(f"shape/{name}"), "value": b64("v")} for name in "abc")
-    key, everything = {"key": a["key"]}, {"key": b64("shape/"), "range_end": b64("shape0")}
+    key = {"key": a["key"]}
+    everything = {"key": b64("shape/"), "range_end": b64("shape0")}
     exists = {**key, "target": "VERSION", "result": "GREATER", "version": 0}
     nested = {"request_txn": {"compare": [exists], "success": [{"request_put": b}]}}
     requests = [
@@ -83,7 +89,8 @@ def growth_by_request(address):
         values = dict(re.findall(r"^(\w+) (\S+)$", ask(address, "/metrics")[1], re.MULTILINE))
         return [float(values[name]) for name in COUNTS]
 
-    growth, before = [], counts()
+    growth = []
+    before = counts()
     for route, body in requests:
         ask(address, f"/v3/{route}", body)
         after = counts()
@@ -106,17 +113,25 @@ def shapes(address):
 def test_types_labels_and_counts_are_those_of_etcd(node, tmp_path):
     with running_cluster("etcd", tmp_path, 1) as cluster:
         (etcd,) = cluster.endpoints
-        ours, theirs = growth_by_request(node), growth_by_request(etcd)
+        ours = growth_by_request(node)
+        theirs = growth_by_request(etcd)
         assert ours == theirs
+        # Each metric has changed at least once, so the comparison is not one of zeros.
         assert all(map(any, zip(*(growth for _, growth in ours), strict=True)))
         until(lambda: "etcd_cluster_version" in shapes(etcd))
-        ours, theirs = shapes(node), shapes(etcd)
+        ours = shapes(node)
+        theirs = shapes(etcd)
     shared = ours.keys() & theirs.keys()
     assert shared >= {*COUNTS, "etcd_cluster_version", "etcd_server_health_failures"}
     assert {name: ours[name] for name in shared} == {name: theirs[name] for name in shared}
 
 
 def test_requests_are_timed_by_type_and_outcome_whichever_way_they_come(node):
+    """A put, a failed read, a transaction and a read-only one each count, over HTTP and over the SDK's stream.
+
+    The read fails because its revision is in the future.
+    """
+
     def counts():
         name = "etcd_server_request_duration_seconds_count"
         return [
@@ -146,6 +161,7 @@ def test_requests_are_timed_by_type_and_outcome_whichever_way_they_come(node):
         before = counts()
         send()
         assert all(new > old for old, new in zip(before, counts(), strict=True)), send
+    # `PATCHED` makes every apply count as slow.
     assert metric(node, "etcd_server_slow_apply_total") > 0
 
 
@@ -154,11 +170,13 @@ def test_alarms_and_failed_health_checks_show(node):
     passed = metric(node, "etcd_server_health_success_total")
     assert passed > 0
     failed = metric(node, "etcd_server_health_failures_total")
+    # The metric shows the member ID 255 as "ff". The alarm makes one health check fail.
     post(node, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=255)
     ask(node, "/health")
     active = metric(node, "etcd_debugging_server_alarms", server_id="ff", alarm_type="NOSPACE")
     post(node, "maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE", memberID=255)
-    assert (active, metric(node, "etcd_debugging_server_alarms")) == (1, 0)
+    assert active == 1
+    assert metric(node, "etcd_debugging_server_alarms") == 0
     assert metric(node, "etcd_server_health_failures_total") == failed + 1
     assert metric(node, "etcd_server_health_success_total") == passed
 
@@ -177,11 +195,12 @@ def test_a_watcher_that_does_not_read_is_slow(node):
         assert metric(node, "etcd_debugging_mvcc_watcher_total") == 1
         assert metric(node, "etcd_debugging_mvcc_slow_watcher_total") == 0
         with raftkv.Client(node, timeout=60) as client:
-            until(
-                lambda: (
-                    client.put("watched", bytes(1 << 20)) and metric(node, "etcd_debugging_mvcc_slow_watcher_total")
-                ),
-            )
+
+            def write_and_see_it_slow():
+                client.put("watched", bytes(1 << 20))
+                return metric(node, "etcd_debugging_mvcc_slow_watcher_total")
+
+            until(write_and_see_it_slow)
     until(lambda: metric(node, "etcd_debugging_mvcc_watcher_total") == 0)
 
 
@@ -203,6 +222,7 @@ def test_the_page_is_compressed_on_request(node, accepted, encoding):
     ],
 )
 def test_a_scraper_that_prefers_openmetrics_gets_the_types_of_etcd(node, accepted):
+    """OpenMetrics allows no counter without the suffix "_total", which some of etcd's lack. So plain text is sent."""
     with opened(node, "/metrics", headers={"Accept": accepted}) as response:
         assert response.getheader("Content-Type").startswith("text/plain")
         lines = response.read().decode().splitlines()
@@ -221,6 +241,7 @@ def test_a_scraper_that_accepts_only_openmetrics_gets_it(node):
 
 def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_restore(tmp_path, release_0_2):
     def run(command, key):
+        """Start the node with that version's command, and add one key."""
         nodes.command = command
         nodes.start("n1")
         wait_healthy(node)
@@ -248,7 +269,8 @@ def test_a_stalled_leader_counts_its_late_heartbeats(tmp_path):
         for name in nodes.names:
             if metric(nodes.client[name], "etcd_server_is_leader"):
                 nodes.processes[name].send_signal(signal.SIGSTOP)
-                time.sleep(0.9)  # the fault itself: more than two heartbeat intervals
+                # This stall is the fault. It lasts for more than two heartbeat intervals.
+                time.sleep(0.9)
                 nodes.processes[name].send_signal(signal.SIGCONT)
                 post(nodes.client[name], "maintenance/status")
         return sum(metric(each, "etcd_server_heartbeat_send_failures_total") for each in nodes.endpoints)
@@ -263,7 +285,8 @@ def test_a_stalled_leader_counts_its_late_heartbeats(tmp_path):
 
 def test_a_node_that_installs_a_snapshot_knows_the_number_of_keys(tmp_path):
     with Nodes(tmp_path, 1) as nodes:
-        first, joined = nodes.client["n1"], nodes.client["n2"]
+        first = nodes.client["n1"]
+        joined = nodes.client["n2"]
         nodes.start("n1", "--snapshot-count=10", "--snapshot-catchup-entries=1")
         wait_healthy(first)
         for number in range(100):
@@ -271,6 +294,8 @@ def test_a_node_that_installs_a_snapshot_knows_the_number_of_keys(tmp_path):
         nodes.start("n2", "--join", nodes.peer["n1"])
         wait_healthy(joined)
         assert metric(joined, "raftkv_snapshots_total", outcome="installed") > 0
+        # Of the 100 puts, 70 had distinct keys. One more put adds one key and counts once.
         puts = metric(joined, "etcd_mvcc_put_total")
         post(joined, "kv/put", key=b64("new"))
-        assert (metric(joined, KEYS), metric(joined, "etcd_mvcc_put_total")) == (71, puts + 1)
+        assert metric(joined, KEYS) == 71
+        assert metric(joined, "etcd_mvcc_put_total") == puts + 1

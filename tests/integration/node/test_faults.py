@@ -1,4 +1,9 @@
-"""What a node does when its disk, its ports or its peers are not what they should be. Real processes throughout."""
+"""What a real node does when its disk, its ports or its peers are not what they should be.
+
+`raftkv_cluster` is three nodes that the tests share, and `raftkv_fresh_cluster` and `raftkv_cluster_factory` start new
+ones. With the flags `OFTEN`, a node compacts its Raft log after every 20 entries. A node exits with code 70 if its
+storage fails, and with code 1 if it refuses to start.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ def test_a_wait_that_times_out_says_what_the_nodes_report(raftkv_cluster_factory
 
 
 def test_a_follower_whose_entries_are_gone_gets_a_snapshot(raftkv_cluster_factory: Factory) -> None:
-    """The log is cut everywhere, and every memory of the entries lost, before the follower comes back."""
+    """The others compact their logs while a follower is down. It installs a snapshot, which survives a restart."""
     cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         client.put("before", "1")
@@ -60,7 +65,8 @@ def test_a_follower_whose_entries_are_gone_gets_a_snapshot(raftkv_cluster_factor
         cluster.kill(late)
         for number in range(120):
             client.put(f"k{number % 50}", f"value {number}" * 50)
-        for name in cluster.names:  # their caches of recent entries would still have what the log has not
+        # A restart empties the caches of recent entries, from which the follower could still catch up.
+        for name in cluster.names:
             if name != late:
                 cluster.restart(name)
         cluster.wait_leader()
@@ -69,7 +75,8 @@ def test_a_follower_whose_entries_are_gone_gets_a_snapshot(raftkv_cluster_factor
         until(lambda: "snapshot_installed" in events(cluster, late), "the snapshot is installed")
         client.delete("before")
         cluster.wait_healthy()
-        with raftkv.Client(cluster.endpoints, timeout=10) as fresh:  # no connection of it is in back-off
+        # A new client has no connection that is still backing off.
+        with raftkv.Client(cluster.endpoints, timeout=10) as fresh:
             until(
                 lambda: len({each.hash for each in fresh.maintenance.hash_kv()}) == 1,
                 "all nodes have the same content",
@@ -86,14 +93,14 @@ def test_a_follower_whose_entries_are_gone_gets_a_snapshot(raftkv_cluster_factor
 
 @pytest.mark.skipif(sys.platform != "linux", reason="prlimit is of Linux")
 def test_a_failed_write_ends_the_node_with_its_own_code_and_loses_nothing(raftkv_cluster_factory: Factory) -> None:
-    """Rule Z1, by a real failing write: the process may not make its files longer."""
+    """A follower may not make its files longer. It exits, and has every write after a restart (invariant Z1)."""
     cluster = raftkv_cluster_factory(nodes=3)
     leader = cluster.wait_leader()
     victim = next(name for name in cluster.names if name != leader)
-    # Not through the victim: a caller whose node dies cannot know what became of its write.
+    # The client avoids the victim, because a caller whose node dies cannot know what became of its write.
     with raftkv.Client([cluster.endpoint(name) for name in cluster.names if name != victim], timeout=20) as client:
         client.put("k", "1")
-        # Room for the last line of the node's log, but not for the second record of its watermark.
+        # The limit leaves room for the last line of the node's log, but not for the second record of its watermark.
         resource.prlimit(pid_of(cluster, victim), resource.RLIMIT_FSIZE, (4096, 4096))
         written = {}
         for number in range(20):
@@ -104,7 +111,8 @@ def test_a_failed_write_ends_the_node_with_its_own_code_and_loses_nothing(raftkv
         last = [line for line in cluster.log(victim).read_text().splitlines() if line.startswith("raftkv: fatal:")]
         assert len(last) == 1
         assert "failed" in last[0]
-        cluster.restart(victim)  # with its limit gone it may go on: everything it had promised is there
+        # The new process has no such limit.
+        cluster.restart(victim)
         cluster.wait_healthy()
         with raftkv.Client([cluster.endpoint(victim)], timeout=10) as alone:
             assert {item.key.decode(): item.text for item in alone.range("w", prefix=True)} == written
@@ -112,7 +120,7 @@ def test_a_failed_write_ends_the_node_with_its_own_code_and_loses_nothing(raftkv
 
 @pytest.mark.skipif(sys.platform != "linux", reason="prlimit is of Linux")
 def test_a_node_ends_although_it_cannot_say_why(raftkv_cluster_factory: Factory) -> None:
-    """Its log lies on the disk that fails."""
+    """The node can write to no file, not even to its log."""
     cluster = raftkv_cluster_factory(nodes=3)
     leader = cluster.wait_leader()
     victim = next(name for name in cluster.names if name != leader)
@@ -142,12 +150,17 @@ def test_bytes_that_are_no_http2_harm_neither_port(raftkv_cluster: LocalCluster)
 
 
 def test_a_peer_of_another_cluster_and_a_crafted_one_change_nothing(raftkv_cluster: LocalCluster) -> None:
+    """A vote request with a huge term is refused on the peer port, and the node keeps its term and its process.
+
+    The three senders have no identity, the ID of another cluster, and the ID of an unknown member.
+    """
     name = raftkv_cluster.names[0]
     before = term_of(raftkv_cluster, name)
     pid = pid_of(raftkv_cluster, name)
     with raftkv.Client(raftkv_cluster.endpoints, timeout=10) as client:
         ids = {each.name: each.id for each in client.cluster.members()}
-    me, other = ids.pop(name), next(iter(ids.values()))
+    me = ids.pop(name)
+    other = next(iter(ids.values()))
     with grpc.insecure_channel(raftkv_cluster.endpoint(name)) as channel:
         ask = channel.unary_unary(
             "/etcdserverpb.KV/Range",
@@ -185,12 +198,13 @@ def test_a_peer_of_another_cluster_and_a_crafted_one_change_nothing(raftkv_clust
             with pytest.raises(grpc.RpcError) as caught:
                 stream(iter([batch]), metadata=metadata, timeout=10)
             assert caught.value.code() is code
-    # An election meanwhile, on a machine that stood still, is no harm; the term of the crafted message would be.
+    # A busy machine may have had a few elections meanwhile, but the term must be far below the crafted one.
     assert before <= term_of(raftkv_cluster, name) < before + 100
     assert pid_of(raftkv_cluster, name) == pid
 
 
 def test_an_oversize_request_is_refused_and_the_node_goes_on(raftkv_cluster: LocalCluster) -> None:
+    """The limit of a request is 1.5 MiB. A somewhat larger one gets etcd's error, and a far larger one gRPC's."""
     endpoint = raftkv_cluster.endpoint(raftkv_cluster.names[0])
     with grpc.insecure_channel(endpoint, options=[("grpc.max_send_message_length", -1)]) as channel:
         put = channel.unary_unary("/etcdserverpb.KV/Put", request_serializer=kv_pb2.PutRequest.SerializeToString)
@@ -206,7 +220,7 @@ def test_an_oversize_request_is_refused_and_the_node_goes_on(raftkv_cluster: Loc
 
 
 def refusal(folder: Path, *flags: str) -> str:
-    """What a node says that must not start with these flags."""
+    """Start a node with these flags, assert that it exits with code 1 and without a traceback, and return its log."""
     with Nodes(folder, 0) as nodes:
         said = nodes.refusal("n1", *flags)
     assert "Traceback" not in said
@@ -231,8 +245,10 @@ def test_a_foreign_and_a_damaged_data_directory_are_refused(raftkv_fresh_cluster
     data = cluster.directory / name / "data"
     cluster.kill(name)
 
-    assert name in refusal(tmp_path, "--name=somebody", f"--data-dir={data}")  # whose it is
+    # The node refuses to run under another name, and says whose data it is.
+    assert name in refusal(tmp_path, "--name=somebody", f"--data-dir={data}")
 
+    # After a bit of its Raft log has flipped, it names the damaged database and the remedy.
     log = max((data / "log").glob("*.l*"), key=lambda path: path.stat().st_size)
     content = bytearray(log.read_bytes())
     content[len(content) // 2] ^= 0x10
@@ -252,6 +268,7 @@ def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(raftkv_cluster: L
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         client.put("frozen", "before")
         (frozen,) = cluster.pause("leader")
+        # This linearizable read returns when there is a new leader.
         client.get("frozen")
         client.put("frozen", "while it was frozen")
         assert cluster.wait_leader() != frozen
@@ -277,22 +294,24 @@ def test_a_node_that_is_told_to_stop_hands_leadership_over_first(raftkv_cluster_
             since = [each for name in cluster.names if name != leader for each in facts(cluster, name)[before[name] :]]
             return [each["detail"] for each in since if each["event"] == "campaign"]
 
-        # The next one stood because it was told to, not because it missed the leader.
+        # The successor campaigns because it was told to, and not because it missed the leader.
         until(lambda: "transfer" in campaigns(), "a campaign for the transfer")
 
 
 @pytest.mark.failover
 def test_a_minority_refuses_what_it_cannot_know_and_drops_the_late(raftkv_cluster: LocalCluster) -> None:
+    """A lone survivor serves only stale reads. A write that timed out there is not applied when the others return."""
     cluster = raftkv_cluster
     names = cluster.names
     with raftkv.Client(cluster.endpoints, timeout=10) as client:
         client.put("minority", "before")
     survivor = names[0]
     with raftkv.Client([cluster.endpoint(survivor)], timeout=10) as alone:
-        assert alone.get("minority") is not None  # it has applied the put
+        # After this linearizable read, the survivor has applied the put.
+        assert alone.get("minority") is not None
     for name in names[1:]:
         cluster.kill(name)
-    # If it led, it took what comes until it has missed the others; and what it took then, they might accept later.
+    # A survivor that still leads would append the write, and the others might commit it later.
     until(lambda: "no leader" in {row.role for row in cluster.status()}, "the survivor has missed the others")
     with raftkv.Client([cluster.endpoint(survivor)], timeout=1.5) as alone:
         with pytest.raises(raftkv.Unavailable):
@@ -305,5 +324,5 @@ def test_a_minority_refuses_what_it_cannot_know_and_drops_the_late(raftkv_cluste
         cluster.restart(name, wait=False)
     cluster.wait_healthy()
     with raftkv.Client(cluster.endpoints, timeout=10) as client:
-        # It had no leader, so it was never proposed, and its time ran out before there was one.
+        # Without a leader the write was never proposed, and its deadline passed before there was one.
         assert client.get("minority").text == "before"  # type: ignore[union-attr]

@@ -1,4 +1,8 @@
-"""SIGHUP makes a node reload its files. It stops a node only together with the node's terminal."""
+"""SIGHUP makes a node reload its files. It stops a node only together with the node's terminal.
+
+The nodes are real processes, which `nodes.command` starts. n1 writes its stdout and stderr to `tmp_path/n1.log`, and
+logs `reload_finished` after each reload. `facts(nodes, name, event)` returns the log lines of one event.
+"""
 
 import os
 import pty
@@ -18,7 +22,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.real_starts]
 
-# Runs an entry point, and sends it SIGHUP when it imports click.
+# This code goes before an entry point. It sends SIGHUP to its own process when that imports click.
 HANG_UP_EARLY = """
 import os, runpy, signal, sys
 sys.addaudithook(lambda event, words: event == "import" and words[0] == "click" and os.kill(os.getpid(), signal.SIGHUP))
@@ -27,13 +31,15 @@ ENTRY_POINTS = {
     "script": "from raftkv.launcher import main; main()",
     "module": "runpy.run_module('raftkv', run_name='__main__')",
 }
-# Runs a command in a session of its own, with the given controlling terminal.
+# This program runs a command in a session of its own, with the given controlling terminal.
 ON_TERMINAL = """
 import os, sys
 os.setsid()
 os.dup2(os.open(sys.argv[1], os.O_RDWR), 0)
 os.execvp(sys.argv[2], sys.argv[2:])
 """
+# This program runs a node that never gets the SIGHUP of its closing terminal, as after the shell's `disown`. It prints
+# a line once the node has noticed by itself that the terminal is gone.
 DISOWNED = """
 import signal, sys, threading, time
 from raftkv.launcher import main
@@ -55,6 +61,7 @@ main()
 
 
 def reload(nodes):
+    """Send SIGHUP to n1, and wait until it has reloaded."""
     before = len(facts(nodes, "n1", "reload_finished"))
     nodes.processes["n1"].send_signal(signal.SIGHUP)
     until(lambda: len(facts(nodes, "n1", "reload_finished")) > before)
@@ -62,6 +69,7 @@ def reload(nodes):
 
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 def test_a_node_survives_it_from_its_imports_to_its_exit(tmp_path, entry_point):
+    """A SIGHUP during the imports causes a reload after the start. SIGHUPs during the stop leave the exit code 0."""
     with Nodes(tmp_path, 1) as nodes:
         nodes.command = (sys.executable, "-c", HANG_UP_EARLY + ENTRY_POINTS[entry_point], "node")
         nodes.start("n1")
@@ -74,10 +82,16 @@ def test_a_node_survives_it_from_its_imports_to_its_exit(tmp_path, entry_point):
 
 
 def test_certificates_are_reloaded_and_a_bad_one_is_named_each_time(tmp_path):
+    """The certificate file is replaced before the key file. Until both match, each reload logs an error.
+
+    The node's periodic reload is turned off, so only SIGHUP can have loaded the new pair.
+    """
     authority = Authority(tmp_path / "certificates")
-    files, renewed = authority.issue("first"), authority.issue("second")
+    files = authority.issue("first")
+    renewed = authority.issue("second")
 
     def presented():
+        """Return the common name that the node shows to a new connection."""
         host, port = nodes.client["n1"].split(":")
         context = ssl.create_default_context(cafile=files.ca)
         with (
@@ -105,10 +119,12 @@ def test_certificates_are_reloaded_and_a_bad_one_is_named_each_time(tmp_path):
 
 
 def test_a_renamed_log_is_reopened_if_it_can_be(tmp_path):
-    log, rotated = tmp_path / "n1.log", tmp_path / "n1.log.1"
+    log = tmp_path / "n1.log"
+    rotated = tmp_path / "n1.log.1"
     with Nodes(tmp_path, 1) as nodes, nodes.running("n1"):
         process = nodes.processes["n1"]
         log.rename(rotated)
+        # A directory at the log's path makes the first attempt fail.
         log.mkdir()
         process.send_signal(signal.SIGHUP)
         until(lambda: "reload_finished" in rotated.read_text())
@@ -122,6 +138,7 @@ def test_a_renamed_log_is_reopened_if_it_can_be(tmp_path):
 
 @pytest.mark.parametrize("wrapper", [(), ("nohup",)], ids=["plain", "nohup"])
 def test_a_node_stops_with_its_terminal_unless_under_nohup(tmp_path, wrapper):
+    """A SIGHUP reloads while the terminal is open. That of the closing terminal stops the node, except under nohup."""
     ours, theirs = pty.openpty()
     with Nodes(tmp_path, 1) as nodes, os.fdopen(ours, "rb") as terminal, os.fdopen(theirs, "rb"):
         nodes.command = (sys.executable, "-c", ON_TERMINAL, os.ttyname(theirs), *wrapper, *NODE)

@@ -1,4 +1,4 @@
-"""A node that hears its leader and can't reach it says so: to load balancers, to the SDK, and in its log."""
+"""A real node that hears its leader but cannot reach it says so: to load balancers, to the SDK, and in its log."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-class Node:
-    """What one node says of its health, and what it logs."""
+class HealthObserver:
+    """Observes one node. `said` collects the statuses of its gRPC health service, and `lines` reads its log."""
 
     def __init__(self, local: AsyncLocalCluster, name: str) -> None:
         self.name = name
@@ -51,10 +51,12 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def cluster() -> AsyncIterator[tuple[AsyncLocalCluster, list[Node]]]:
+async def observed_cluster() -> AsyncIterator[tuple[AsyncLocalCluster, list[HealthObserver]]]:
+    """Run three nodes, and yield the cluster and an observer of each node."""
     async with AsyncLocalCluster(3) as local:
-        await local.inject("drop", "all", 0)  # the nodes move to the proxies now, which they log
-        nodes = [Node(local, name) for name in local.names]
+        # This fault drops nothing, but it makes the nodes reconnect through the fault proxies now, which they log.
+        await local.inject("drop", "all", 0)
+        nodes = [HealthObserver(local, name) for name in local.names]
         watches = [asyncio.create_task(node.watch_health()) for node in nodes]
         try:
             yield local, nodes
@@ -64,12 +66,14 @@ async def cluster() -> AsyncIterator[tuple[AsyncLocalCluster, list[Node]]]:
 
 
 async def test_a_node_that_hears_the_leader_and_cannot_reach_it_does_not_serve() -> None:
-    async with cluster() as (local, nodes), AsyncClient([node.client for node in nodes], timeout=30) as client:
+    """Only the direction from the follower `mute` to the leader is cut. Only `mute` stops serving, until the heal."""
+    async with observed_cluster() as (local, nodes), AsyncClient([node.client for node in nodes], timeout=30) as client:
         await client.put("k", "before")
         await eventually(lambda: all(node.said[-1:] == [SERVING] for node in nodes), "all serve")
         leader = nodes[local.names.index(await local.wait_leader())]
         mute, other = (node for node in nodes if node is not leader)
-        before = len(mute.lines("peer_unreachable"))  # while the nodes were started
+        # These lines are from the start of the nodes.
+        before = len(mute.lines("peer_unreachable"))
 
         def lost() -> list[dict[str, Any]]:
             return [line for line in mute.lines("peer_unreachable")[before:] if line["name"] == leader.name]
@@ -77,7 +81,8 @@ async def test_a_node_that_hears_the_leader_and_cannot_reach_it_does_not_serve()
         await local.inject("cut", f"{mute.name}:{leader.name}")
         await eventually(lambda: mute.said[-1] == NOT_SERVING, "the node says that it can't serve")
         await eventually(lambda: mute.logged_reasons() == ["leader unreachable"], "the log gives the reason")
-        for number in range(50):  # whichever node it asks
+        # The client knows all three nodes, and every write succeeds.
+        for number in range(50):
             await client.put("k", str(number))
         await eventually(lost, "the log names the peer")
         first = lost()[0]

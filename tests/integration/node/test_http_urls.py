@@ -1,4 +1,4 @@
-"""With --listen-client-http-urls, gRPC and HTTP have separate addresses."""
+"""With --listen-client-http-urls, a real node serves gRPC and HTTP at separate addresses."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ pytestmark = pytest.mark.integration
 
 
 def status_of(port, context, path, body=None):
+    """Send an HTTP request, with TLS if there is a `context`, and return the status of the answer."""
     if context is None:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     else:
@@ -31,6 +32,7 @@ def status_of(port, context, path, body=None):
 
 
 def test_each_address_serves_its_own_protocol(tmp_path):
+    """The port `client` serves only gRPC. `secure` serves only HTTPS with a client certificate, and `plain` HTTP."""
     node, user = cluster_certificates(tmp_path / "tls", "127.0.0.1")
     client, secure, plain, peer = (own_port() for _ in range(4))
     flags = [
@@ -44,6 +46,7 @@ def test_each_address_serves_its_own_protocol(tmp_path):
     credentials = grpc.ssl_channel_credentials(user.ca.read_bytes(), user.key.read_bytes(), user.cert.read_bytes())
 
     def get(port):
+        """Read the key "k" by gRPC."""
         with grpc.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
             call = channel.unary_unary("/etcdserverpb.KV/Range", response_deserializer=RangeResponse.FromString)
             return call(RangeRequest(key=b"k", serializable=True).SerializeToString(), timeout=30)
@@ -57,6 +60,7 @@ def test_each_address_serves_its_own_protocol(tmp_path):
         assert get(client).count == 1
         with pytest.raises(grpc.RpcError, match="serves HTTP, but not gRPC"):
             get(secure)
+        # HTTP on the gRPC port, HTTPS without a certificate, and plain HTTP on the TLS port all fail in some way.
         for port, context in ((client, known), (secure, anonymous), (secure, None)):
             with contextlib.suppress(OSError, http.client.HTTPException):
                 assert status_of(port, context, "/version") != 200

@@ -1,4 +1,8 @@
-"""Questions to a node that has missed what happened: it answers as things are, or not at all. Real processes."""
+"""A real node that has missed some writes answers a linearizable request correctly, or not at all.
+
+In both tests, a follower is killed and misses some writes. It restarts while the two other nodes are frozen, so it
+cannot catch up until they resume.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,12 @@ WAIT_S = 60.0
 
 
 def created(key: bytes, revision: int) -> kv_pb2.Compare:
+    """Return the comparison by which an owner checks that its key still has this create revision."""
     return kv_pb2.Compare(key=key, target=kv_pb2.Compare.CREATE, result=kv_pb2.Compare.EQUAL, create_revision=revision)
 
 
 def asked(channel: grpc.Channel, method: str, request: Message, answer: type[Message]) -> grpc.Future:
-    """A unary call under way, by the name that etcd's clients know."""
+    """Start a unary call of etcd's API, and return its future."""
     call = channel.unary_unary(
         method, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
     )
@@ -33,7 +38,7 @@ def asked(channel: grpc.Channel, method: str, request: Message, answer: type[Mes
 
 
 def send_away(cluster: LocalCluster, client: raftkv.Client) -> str:
-    """Kill a follower that has served a read; its name."""
+    """Write known=before, kill a follower that has applied this write, and return the follower's name."""
     client.put("known", "before")
     leader = cluster.wait_leader()
     away = next(name for name in cluster.names if name != leader)
@@ -44,7 +49,7 @@ def send_away(cluster: LocalCluster, client: raftkv.Client) -> str:
 
 
 def test_a_node_that_was_away_says_nothing_wrong(raftkv_cluster_factory: Factory) -> None:
-    """It comes back while the others are silent, so all that it has is old. An owner asks it whether he still owns."""
+    """The node has missed a lease, an election and an alarm. Each question about them waits until it has caught up."""
     cluster = raftkv_cluster_factory(nodes=3)
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         away = send_away(cluster, client)
@@ -56,10 +61,12 @@ def test_a_node_that_was_away_says_nothing_wrong(raftkv_cluster_factory: Factory
         elected = asked(channel, "/v3electionpb.Election/Campaign", campaign, election_pb2.CampaignResponse).result()
         arm = maintenance_pb2.AlarmRequest(action=maintenance_pb2.AlarmRequest.ACTIVATE, alarm=maintenance_pb2.NOSPACE)
         asked(channel, "/etcdserverpb.Maintenance/Alarm", arm, maintenance_pb2.AlarmResponse).result()
-    key, revision = elected.leader.key, elected.leader.rev
+    key = elected.leader.key
+    revision = elected.leader.rev
     cluster.pause(others)
     cluster.restart(away, wait=False)
 
+    # Each of these transactions asks in another way whether the election's winner still owns its key.
     mine = created(key, revision)
     owns = {
         "compares": kv_pb2.TxnRequest(compare=[mine]),
@@ -102,12 +109,13 @@ def test_a_node_that_was_away_says_nothing_wrong(raftkv_cluster_factory: Factory
             maintenance_pb2.AlarmRequest(),
             maintenance_pb2.AlarmResponse,
         )
-        # Who wants what the node has gets it, as from etcd: the compare is judged by that, too.
+        # As in etcd, a transaction with only serializable reads is answered at once, and compares the stale state too.
         stale = kv_pb2.TxnRequest(
             compare=[mine],
             failure=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=b"known", serializable=True))],
         )
-        for _ in range(10):  # time enough for a wrong answer to any of the others
+        # Ten round trips leave time for a wrong answer to any of the other questions.
+        for _ in range(10):
             told = asked(channel, "/etcdserverpb.KV/Txn", stale, kv_pb2.TxnResponse).result()
             assert not told.succeeded
             assert told.responses[0].response_range.kvs[0].value == b"before"
@@ -127,7 +135,7 @@ def test_a_node_that_was_away_says_nothing_wrong(raftkv_cluster_factory: Factory
 
 
 def test_an_owner_who_asks_by_the_sdk_hears_of_his_lock(raftkv_cluster: LocalCluster) -> None:
-    """The same over the stream of a session, with a lock whose key the node that is asked has never seen."""
+    """The node has never seen the lock's key. The holder's comparison times out there until the others resume."""
     cluster = raftkv_cluster
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         away = send_away(cluster, client)
@@ -137,7 +145,8 @@ def test_an_owner_who_asks_by_the_sdk_hears_of_his_lock(raftkv_cluster: LocalClu
             cluster.restart(away, wait=False)
             own = raftkv.Key(lock.key).create_revision == lock.fence
             with raftkv.Client([cluster.endpoint(away)], timeout=1.5) as alone:
-                assert alone.get("known", serializable=True, timeout=WAIT_S) is not None  # it may still be starting
+                # This stale read waits until the node has started.
+                assert alone.get("known", serializable=True, timeout=WAIT_S) is not None
                 with pytest.raises(raftkv.Unavailable):
                     alone.txn().when(own).commit()
                 cluster.resume(others)

@@ -1,6 +1,7 @@
-"""What clients see of a cluster that loses nodes, held against the one history there is (K1, K2, W1 to W3, W7, W8).
+"""Every answer of five real nodes fits one history while leaders fail (invariants K1, K2, W1 to W3, W7 and W8).
 
-The history is what a watch from the first revision tells; each answer names the revision it speaks of.
+The history is what a watch from the first revision reports. Each answer names the revision at which it holds, so the
+checker needs no search for an order.
 """
 
 from __future__ import annotations
@@ -27,16 +28,26 @@ KEYS = [f"h/{number}" for number in range(8)]
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """One call that was answered."""
+class Answer:
+    """One call that was answered.
 
-    kind: str  # "write", "read", "stale read"
+    Attributes:
+        kind: "write", "read" or "stale read".
+        began: the time at which the call began.
+        ended: the time at which it returned.
+        revision: the revision that the answer names.
+        key: the key that was read or written.
+        item: what a read has found.
+        value: what a write has put.
+    """
+
+    kind: str
     began: float
     ended: float
     revision: int
     key: str = ""
-    item: KeyValue | None = None  # what a read found
-    value: bytes = b""  # what a write put
+    item: KeyValue | None = None
+    value: bytes = b""
 
 
 class History:
@@ -54,8 +65,8 @@ class History:
         return changes[place - 1] if place else None
 
 
-def violations(done: Sequence[Done], history: History) -> list[str]:
-    """K1 by witness: each answer is that of a replay at its revision, and no answer contradicts time."""
+def violations(done: Sequence[Answer], history: History) -> list[str]:
+    """Return the answers that differ from the history at their revision, or that contradict the order in real time."""
     found = []
     for each in done:
         there = history.at(each.key, each.revision)
@@ -64,7 +75,7 @@ def violations(done: Sequence[Done], history: History) -> list[str]:
                 found.append(f"{each} is not in the history: {there}")
         elif there != (None if each.item is None else (each.item.mod_revision, each.item.value)):
             found.append(f"{each} is not what a replay finds: {there}")
-    # In real time: what begins after something has ended comes later; a write later than all of it.
+    # A call must see every revision that was answered before it began, and a write must get a higher one.
     current = [each for each in done if each.kind != "stale read"]
     ends = sorted((each.ended, each.revision) for each in current)
     place = highest = 0
@@ -78,6 +89,7 @@ def violations(done: Sequence[Done], history: History) -> list[str]:
 
 
 async def all_events(client: AsyncClient) -> list[Event]:
+    """Return all changes of `KEYS`. The key "h0" marks their end."""
     await client.put("h0", "")
     events: list[Event] = []
     async with client.watch("h", prefix=True, start_revision=1) as watch, asyncio.timeout(60):
@@ -89,10 +101,10 @@ async def all_events(client: AsyncClient) -> list[Event]:
 
 
 class Callers:
-    """Write and read at random; what was answered is kept."""
+    """Callers that put, write pairs of keys, and read at random. `done` has the answered calls."""
 
     def __init__(self) -> None:
-        self.done: list[Done] = []
+        self.done: list[Answer] = []
         self.stopped = False
         self.failed = 0
 
@@ -116,22 +128,23 @@ class Callers:
         choice = rng.random()
         if choice < 0.3:
             revision = (await client.put(key, value)).revision
-            self.done.append(Done("write", began, time.monotonic(), revision, key, value=value))
+            self.done.append(Answer("write", began, time.monotonic(), revision, key, value=value))
         elif choice < 0.4:
             pair = rng.sample(KEYS, 2)
             revision = (await client.txn().then(*(Put(each, value) for each in pair)).commit()).revision
             ended = time.monotonic()
-            self.done += [Done("write", began, ended, revision, each, value=value) for each in pair]
+            self.done += [Answer("write", began, ended, revision, each, value=value) for each in pair]
         else:
             stale = choice < 0.6
             found = await client.range(key, serializable=stale)
             item = found.items[0] if found.items else None
             kind = "stale read" if stale else "read"
-            self.done.append(Done(kind, began, time.monotonic(), found.revision, key, item))
+            self.done.append(Answer(kind, began, time.monotonic(), found.revision, key, item))
 
 
 @pytest.mark.timeout(300)
 async def test_answers_are_those_of_one_history_while_leaders_die() -> None:
+    """15 callers use three differently configured clients, while five leaders are killed, frozen or stopped."""
     callers = Callers()
     rng = random.Random(3)
     async with AsyncLocalCluster(5) as cluster:
@@ -150,7 +163,8 @@ async def test_answers_are_those_of_one_history_while_leaders_die() -> None:
                     await getattr(cluster, how)(leader)
                     await cluster.wait_leader(other_than=leader, timeout_s=30)
                     await asyncio.sleep(rng.uniform(0.3, 1.0))
-                    if how == "pause":  # it wakes and believes to lead
+                    # A frozen leader wakes in the belief that it still leads.
+                    if how == "pause":
                         await cluster.resume(leader)
                     else:
                         await cluster.restart(leader)
@@ -161,13 +175,17 @@ async def test_answers_are_those_of_one_history_while_leaders_die() -> None:
 
 
 async def test_nothing_that_is_not_committed_is_ever_told() -> None:
-    """W8: a leader without a majority takes a write, is watched, and dies; the others go on without it."""
+    """A write reaches only the leader and the follower `near`, two of five nodes. Neither shows it to a watch.
+
+    Both are then killed, the other three go on, and the write is in nobody's history (invariant W8).
+    """
     async with AsyncLocalCluster(5) as cluster:
         leader = await cluster.wait_leader()
         near, *far = [name for name in cluster.names if name != leader]
         seen: list[bytes] = []
 
         async def look(name: str, began: asyncio.Event) -> None:
+            """Watch "k" on one node until that node is killed, and add the values to `seen`."""
             async with grpc.aio.insecure_channel(cluster.endpoint(name)) as channel:
                 method: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(
                     "/raftkv.v1.Watch/Watch"
@@ -180,14 +198,15 @@ async def test_nothing_that_is_not_committed_is_ever_told() -> None:
                         began.set()
                         seen.extend(event.kv.value for event in watch_pb2.WatchResponse.FromString(raw).events)
                 except grpc.aio.AioRpcError:
-                    return  # it was killed
+                    return
 
         async with AsyncClient(cluster.endpoints, timeout=20) as client:
             await client.put("k", "before")
             looking = []
             for name in (leader, near):
                 async with AsyncClient([cluster.endpoint(name)]) as one:
-                    await one.get("k")  # it has applied "before", which is none of the news then
+                    # After this read the node has applied "before", so the watch does not report it.
+                    await one.get("k")
                 began = asyncio.Event()
                 looking.append(asyncio.create_task(look(name, began)))
                 await asyncio.wait_for(began.wait(), 10)
@@ -195,6 +214,7 @@ async def test_nothing_that_is_not_committed_is_ever_told() -> None:
             async with AsyncClient([cluster.endpoint(leader)], timeout=1.0) as cut_off:
                 with pytest.raises(RaftkvError):
                     await cut_off.put("k", "never committed")
+            # A wrong event would arrive during this pause.
             await asyncio.sleep(0.3)
             assert seen == []
             await cluster.kill(f"{leader},{near}")
@@ -212,24 +232,30 @@ def test_the_checker_finds_what_it_is_for() -> None:
     def event(revision: int, key: str, value: bytes) -> Event:
         return Event("put", KeyValue(key.encode(), value, 1, revision, 1))
 
-    def read(began: float, revision: int, value: bytes, mod_revision: int, kind: str = "read") -> Done:
-        return Done(kind, began, began + 0.5, revision, "a", KeyValue(b"a", value, 1, mod_revision, 1))
+    def read(began: float, revision: int, value: bytes, mod_revision: int, kind: str = "read") -> Answer:
+        return Answer(kind, began, began + 0.5, revision, "a", KeyValue(b"a", value, 1, mod_revision, 1))
 
     history = History([event(2, "a", b"1"), event(3, "b", b"2"), event(4, "a", b"3")])
     good = [
-        Done("read", 0.0, 0.5, 1, "a"),
-        Done("write", 1.0, 2.0, 2, "a", value=b"1"),
+        Answer("read", 0.0, 0.5, 1, "a"),
+        Answer("write", 1.0, 2.0, 2, "a", value=b"1"),
         read(2.1, 3, b"1", 2),
-        Done("write", 3.0, 4.0, 4, "a", value=b"3"),
+        Answer("write", 3.0, 4.0, 4, "a", value=b"3"),
         read(5.0, 2, b"1", 2, "stale read"),
     ]
     assert violations(good, history) == []
     for bad in (
-        read(5.0, 2, b"1", 2),  # stale
-        read(5.0, 4, b"1", 2),  # not of its revision
-        Done("read", 5.0, 5.5, 4, "a"),  # lost
-        Done("write", 5.0, 5.5, 4, "a", value=b"3"),  # done before it was asked for
-        Done("write", 1.0, 1.5, 3, "a", value=b"9"),  # nowhere
-        read(5.0, 2, b"3", 4, "stale read"),  # from the future
+        # A linearizable read misses a write that had returned.
+        read(5.0, 2, b"1", 2),
+        # A read finds an older value than its revision has.
+        read(5.0, 4, b"1", 2),
+        # A read finds nothing, although the key exists.
+        Answer("read", 5.0, 5.5, 4, "a"),
+        # A write has a revision that was answered before the write began.
+        Answer("write", 5.0, 5.5, 4, "a", value=b"3"),
+        # A write is not in the history.
+        Answer("write", 1.0, 1.5, 3, "a", value=b"9"),
+        # A stale read finds a value from after its revision.
+        read(5.0, 2, b"3", 4, "stale read"),
     ):
         assert violations([*good, bad], history) != [], bad

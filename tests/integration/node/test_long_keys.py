@@ -1,4 +1,7 @@
-"""Keys of a million bytes, as etcd takes them: attached to a lease, watched, deleted, and given to a node that lags."""
+"""Keys of a million bytes, which etcd also accepts, reach a lagging real node in a snapshot.
+
+With the flags `OFTEN`, a node compacts its Raft log after every 20 entries.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,10 @@ SNAPSHOT_TIMEOUT_S = 240
 
 
 def test_a_node_that_was_away_gets_long_keys(raftkv_cluster_factory) -> None:
+    """Of twelve long keys, the odd ones have a lease, and number 4 is deleted. The returning node knows all that.
+
+    Key 0 has the lease only until its second put.
+    """
     keys = [f"{number:02}".encode() * (BYTES // 2) for number in range(12)]
     cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
     away = next(name for name in cluster.names if name != cluster.wait_leader())
@@ -25,11 +32,12 @@ def test_a_node_that_was_away_gets_long_keys(raftkv_cluster_factory) -> None:
         cluster.kill(away)
         for number, key in enumerate(keys):
             client.put(key, f"{number}", lease=lease if number % 2 else 0)
+        # These writes make the nodes compact their logs, so that a snapshot must be sent.
         for _ in range(30):
             client.put("k", "v")  # the log is cut behind these, so that a snapshot must be sent
         client.delete(keys[4])
         assert client.get(keys[0], revision=first).text == "v"
-    # Not by health: the node is healthy at first, and then "not catching up" until it has the snapshot.
+    # The wait cannot go by health. The node is healthy at first, and then "not catching up" until it has the snapshot.
     cluster.restart(away, wait=False)
     until(lambda: facts(cluster, away, "snapshot_installed"), "the snapshot is installed", SNAPSHOT_TIMEOUT_S)
     cluster.wait_healthy()

@@ -1,4 +1,4 @@
-"""A node at the limits of its machine: open files, closed streams, who may read its data. Real processes."""
+"""A real node at the limits of its machine: open files, closed streams, and who may read its data."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ pytestmark = pytest.mark.integration
 
 
 def under(script: str) -> tuple[str, ...]:
-    """The command of a node, run by a shell that does something before."""
+    """Return the command of a node that a shell starts after it has run `script`."""
     return ("bash", "-c", f'{script}; exec "$@"', "bash", *NODE)
 
 
 def test_more_clients_than_files_leave_the_node_at_work() -> None:
+    """With 256 descriptors, the node allows 64 connections, and 500 idle ones arrive.
+
+    The connected client and a health check are still served. A new client is served only after the others have left.
+    """
     with LocalCluster(1, command=under("ulimit -n 256")) as cluster, contextlib.ExitStack() as stack:
         (address,) = cluster.endpoints
         place = tuple(address.rsplit(":", 1))
@@ -52,7 +56,8 @@ def test_data_is_its_owners_alone_whatever_the_umask(tmp_path: Path) -> None:
     with LocalCluster(1, directory=tmp_path / "c", command=under("umask 0")) as cluster:
         with raftkv.Client(cluster.endpoints, timeout=30) as client:
             client.put("a", "1")
-        cluster.kill("n1")  # a running node renames files
+        # A running node would rename files during the check.
+        cluster.kill("n1")
         data = [tmp_path / "c", *(tmp_path / "c" / "n1").rglob("*")]
         assert len(data) > 10
         assert [path for path in data if path.stat().st_mode & 0o077] == []

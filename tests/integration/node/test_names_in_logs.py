@@ -1,4 +1,7 @@
-"""The nodes' logs give each member's name beside its id, which is always hexadecimal."""
+"""The logs of real nodes give each member's name beside its id, which is always hexadecimal.
+
+`facts(cluster, name, event)` returns a node's parsed log lines, either all or those of one event.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,11 @@ pytestmark = pytest.mark.integration
 
 
 def test_every_line_about_a_member_names_it() -> None:
+    """A change of the leader and a removal make the nodes log the events that mention members.
+
+    No line has a decimal id. An id in the free text `detail` has its name in `names`, and an id in a field has its name
+    in the companion field.
+    """
     with LocalCluster(3) as cluster, Client(cluster.endpoints, timeout=60) as client:
         members = client.cluster.members()
         leader = cluster.wait_leader()

@@ -1,4 +1,9 @@
-"""What a running cluster shows of itself: probes, metrics and traces."""
+"""What a running cluster of real nodes shows of itself: probes, metrics and traces.
+
+`ask` sends an HTTP request and returns the status and the body. `post` calls a route under /v3/ that must succeed, and
+`opened` yields a response, of which `result` reads one message. `metric(address, name, **labels)` returns the sum of a
+metric's samples. "YQ==" is the key "a" in base64.
+"""
 
 import json
 import re
@@ -24,14 +29,16 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def three_nodes():
+    """A cluster that the tests share."""
     with LocalCluster(3) as running:
         yield running
 
 
 @pytest.fixture
-def node(cluster):
-    return cluster.endpoints[0]
+def node(three_nodes):
+    """The client address of n1."""
+    return three_nodes.endpoints[0]
 
 
 def test_probes_of_a_healthy_node(node):
@@ -43,6 +50,7 @@ def test_probes_of_a_healthy_node(node):
 
 @pytest.mark.parametrize(("alarm", "readiness"), [("NOSPACE", 200), ("CORRUPT", 503)])
 def test_probes_show_alarms(node, alarm, readiness):
+    """Any alarm fails /health unless it is excluded, and none fails /livez. Only CORRUPT fails /readyz."""
     post(node, "maintenance/alarm", action="ACTIVATE", alarm=alarm, memberID=1)
     try:
         assert ask(node, "/health") == (503, {"health": "false", "reason": f"ALARM {alarm}"})
@@ -60,9 +68,11 @@ def test_a_failover_and_a_lost_majority_show():
         last, other = (name for name in cluster.names if name != dead)
         node = cluster.endpoint(last)
         until(lambda: ask(node, "/health")[0] == 200)
+        # The node has seen the first leader and its successor, and it has one peer left.
         assert metric(node, "etcd_server_leader_changes_seen_total") >= 2
         assert metric(node, "raftkv_failover_duration_seconds_sum") > 0
         assert metric(node, "etcd_network_active_peers") == 1
+        # Without a majority, only the probes that need no leader pass.
         cluster.kill(other)
         assert ask(node, "/health")[0] == 503, "at once, though the node may still believe in a leader"
         until(lambda: ask(node, "/health")[1]["reason"] == "RAFT NO LEADER")
@@ -70,7 +80,8 @@ def test_a_failover_and_a_lost_majority_show():
         assert ask(node, "/livez")[0] == ask(node, "/health?serializable=true")[0] == 200
         assert metric(node, "etcd_server_has_leader") == metric(node, "raftkv_serving") == 0
         status, refused = ask(node, "/v3/kv/put", {"key": "YQ=="}, headers={"Grpc-Metadata-hasleader": "true"})
-        assert (status, refused["message"]) == (503, "etcdserver: no leader")
+        assert status == 503
+        assert refused["message"] == "etcdserver: no leader"
 
 
 def test_calls_count_whichever_way_they_come(node):
@@ -80,7 +91,8 @@ def test_calls_count_whichever_way_they_come(node):
     assert metric(node, "grpc_server_handled_total", **puts) == before + 1
     with raftkv.Client(node, timeout=60) as client:
         client.put("counted", "")
-        assert metric(node, "grpc_server_handled_total", **puts) >= before + 2  # the SDK may repeat it
+        # The SDK may repeat a call.
+        assert metric(node, "grpc_server_handled_total", **puts) >= before + 2
         with client.lock("counted") as lock:
             guard = lock.guard()
         assert metric(node, "raftkv_fence_refusals_total") == 0
@@ -109,6 +121,7 @@ def test_the_manual_lists_the_metrics_that_there_are(node):
 
 
 def test_every_route_reaches_its_method(node):
+    """Whatever a route answers to this request, it is JSON, and neither an unknown method nor an internal error."""
     for path, route in ROUTES.items():
         with opened(node, f"/v3/{path}", {"create_request": {}}, headers={"Grpc-Timeout": "200m"}) as response:
             assert response.getheader("Content-Type") == "application/json"
@@ -122,6 +135,7 @@ def test_a_client_that_leaves_gives_up_its_watch_and_its_place_in_a_queue(node):
     body = json.dumps({"name": b64("queue"), "lease": waiter})
 
     def queued():
+        """Return the number of keys in the lock's queue, which the gateway gives as a string."""
         return post(node, "kv/range", key=b64("queue/"), range_end=b64("queue0"))["count"]
 
     with socket.create_connection(node.split(":")) as waiting, opened(node, "/v3/watch", {"create_request": {}}):
@@ -131,13 +145,16 @@ def test_a_client_that_leaves_gives_up_its_watch_and_its_place_in_a_queue(node):
 
 
 def test_a_port_for_metrics_tokens_and_the_end_of_a_node(tmp_path):
+    """One node shows three things: a separate port for metrics, logins over HTTP, and the end of a watch."""
     with Nodes(tmp_path, 1) as nodes:
         nodes.start("n1", f"--listen-metrics={nodes.spare}", "--bcrypt-cost=4")
         nodes.wait_logged("n1", "node_started")
         node = nodes.client["n1"]
+        # With --listen-metrics, /metrics and /health move to that port, which serves no API.
         until(lambda: ask(nodes.spare, "/health")[0] == 200)
         assert ask(node, "/metrics")[0] == ask(node, "/health")[0] == ask(nodes.spare, "/v3/kv/put", {})[0] == 404
         assert ask(node, "/version")[0] == 200
+        # With authentication on, the API needs a valid token, but the metrics need none.
         post(node, "auth/user/add", name="root", password="a secret")
         post(node, "auth/user/grant", user="root", role="root")
         post(node, "auth/enable")
@@ -149,6 +166,7 @@ def test_a_port_for_metrics_tokens_and_the_end_of_a_node(tmp_path):
             assert ask(node, "/v3/kv/put", {"key": "YQ=="}, headers=token)[0] == 200
             assert result(stream)["created"]
             assert result(stream)["events"]
+            # A stopping node ends the watch with UNAVAILABLE, whose code is 14.
             nodes.stop("n1")
             assert json.loads(stream.read())["error"]["grpc_code"] == 14
         assert "a secret" not in nodes.log("n1")
@@ -157,9 +175,12 @@ def test_a_port_for_metrics_tokens_and_the_end_of_a_node(tmp_path):
 
 @pytest.fixture
 def spans(monkeypatch):
-    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    """A function that returns the spans that have ended in this process, including those that nodes have reported."""
+    provider = TracerProvider()
+    exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)  # a process can set its provider only once
+    # A process can set its global provider only once.
+    monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)
     yield exporter.get_finished_spans
     provider.shutdown()
 
@@ -167,12 +188,17 @@ def spans(monkeypatch):
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("options", [{}, {"retry": None}], ids=["stream", "unary"])
 def test_one_trace_reaches_from_the_caller_to_the_disk(cluster, spans, role, options):
+    """A put inside a caller's span gives one trace, with spans of the SDK, the node `taker` and the leader.
+
+    With `trace_ratio=0`, the second put, which has no parent span, gives none. No span has the key or the value.
+    """
     leader = cluster.wait_leader()
     taker = leader if role == "leader" else next(name for name in cluster.names if name != leader)
     with raftkv.Client(cluster.endpoint(taker), trace_ratio=0, timeout=60, **options) as client:
         with trace.get_tracer("shop").start_as_current_span("raftkv caller"):
             client.put("secret key", "secret value")
         client.put("not traced", "")
+    # Each span is named "raftkv STEP". `places` says on which node each step runs.
     found = {span.name.split()[1]: span for span in spans()}
     assert len(found) == len(spans())
     assert len({span.context.trace_id for span in spans()}) == 1
@@ -194,6 +220,7 @@ def test_one_trace_reaches_from_the_caller_to_the_disk(cluster, spans, role, opt
 
 
 def test_what_is_sampled(node, spans):
+    """Nothing is traced without `trace_ratio`, or under an unsampled parent. A call without a parent is at ratio 1."""
     with raftkv.Client(node) as plain, trace.use_span(trace.get_tracer("shop").start_span("never ended")):
         plain.put("k", "")
     with raftkv.Client(node, trace_ratio=1) as client:
@@ -208,10 +235,12 @@ def test_what_is_sampled(node, spans):
 
 def test_a_failed_call_is_in_the_log_under_its_trace_id(cluster, node, spans):
     with raftkv.Client(node, trace_ratio=1) as client, pytest.raises(raftkv.RaftkvError):
+        # There is no such lease.
         client.put("k", "", lease=987)
     (span,) = spans()
     assert not span.status.is_ok
     until(lambda: f'"trace_id":"{span.context.trace_id:032x}"' in cluster.log("n1").read_text())
+    # A malformed trace header does not fail a call.
     assert ask(node, "/v3/kv/put", {"key": "YQ=="}, headers={"traceparent": "nonsense"})[0] == 200
 
 

@@ -1,4 +1,8 @@
-"""The timings of the tests themselves: see tests/support/patience.py."""
+"""The test suite's own timings for nodes, which tests/support/patience.py sets.
+
+Unless a test has the mark `failover`, its nodes have the folder `patient` on their PYTHONPATH. They then wait 3 s for a
+silent leader, whereas the product may replace one after 150 ms.
+"""
 
 import time
 
@@ -9,6 +13,7 @@ pytestmark = pytest.mark.integration
 
 
 def test_a_leader_stays_through_a_stall_of_its_own_and_one_of_its_followers(raftkv_cluster, raftkv_client):
+    """Neither stall of one second causes an election, so the term stays the same."""
     cluster = raftkv_cluster
     terms = {row.term for row in cluster.status()}
     for target in ("leader", "followers"):

@@ -1,6 +1,11 @@
-"""The places of cluster/ with real processes: nodes find each other by names that resolve late, join and rejoin.
+"""The deployments of cluster/ with real processes: nodes find each other by names that resolve late, join and rejoin.
 
-Each node runs the command that its place would run, in a network where it has a loopback address for itself.
+A *place* is Kubernetes, Docker Compose or systemd, none of which runs here. `places.pod`, `places.service` and
+`places.machine` read from the shipped files the command and the variables with which such a place starts a node.
+`first_start=True` adds the setting with which an operator bootstraps a new cluster.
+
+Each node runs that command in a private `Network`, where it has a loopback address for itself, and where a host name
+resolves only after `publish`.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.system]
 
 READY_S = 30.0
 READINESS = places.container()["readinessProbe"]["grpc"]["service"]
+"""The health service that says whether a pod is ready. The service "" says only that it is alive."""
 PAGE = places.commands_of(places.README)
 # Stands in for `kubectl exec [-i] POD -- COMMAND`, which passes stdin on only with -i.
 KUBECTL = """kubectl() (
@@ -37,8 +43,8 @@ KUBECTL = """kubectl() (
 """
 
 
-class Node:
-    """A node of a place: the start that the place makes, on an address of its own."""
+class DeployedNode:
+    """A node that runs the command of its place, on an address of its own."""
 
     def __init__(self, network: Network, start: Start, number: int, folder: Path) -> None:
         self._network = network
@@ -54,14 +60,14 @@ class Node:
         self._process = self._network.start(command, self.environment(), self.log)
 
     def environment(self) -> dict[str, str]:
-        """Return the place's variables, but for where the data is and which of the machine's addresses it has."""
+        """Return the place's variables, with the test's data directory and listening addresses."""
         own = {"DATA_DIR": str(self.data), "LISTEN_CLIENT": self.endpoint, "LISTEN_PEER": f"{self._address}:2380"}
         environment = {**self._start.environment, **{f"RAFTKV_{name}": value for name, value in own.items()}}
         # The certificates of the systemd unit are left to tests/integration/production.
         return {name: value for name, value in environment.items() if not re.search("CERT|_FILE$", name)}
 
     def publish(self) -> None:
-        """Let the names resolve under which others look for it."""
+        """Make the host names that this node advertises resolve."""
         for name in {self._advertised("ADVERTISE_CLIENT"), self._advertised("ADVERTISE_PEER")}:
             self._network.publish(name.rpartition(":")[0], self._address)
 
@@ -71,12 +77,12 @@ class Node:
         self._process.wait()
 
     def serves(self, service: str, within_s: float = 0.0) -> bool:
-        """Ask as the kubelet does."""
+        """Return whether a gRPC probe like the kubelet's finds the service SERVING, at once or within that time."""
         probe = (sys.executable, health_probe.__file__, self.endpoint, service, str(within_s))
         return self._network.run(*probe).returncode == 0
 
     def _advertised(self, which: str) -> str:
-        """From the environment, or from the command as `--advertise-client`."""
+        """Return an advertised address, from the environment or else from a flag such as `--advertise-client`."""
         variable, option = f"RAFTKV_{which}", f"--{which.lower().replace('_', '-')}"
         if variable in self._start.environment:
             return self._start.environment[variable]
@@ -89,34 +95,36 @@ def network(tmp_path: Path) -> Iterator[Network]:
         yield network
 
 
-def nodes_of(starts: list[Start], network: Network, folder: Path) -> list[Node]:
-    return [Node(network, start, number, folder) for number, start in enumerate(starts)]
+def nodes_of(starts: list[Start], network: Network, folder: Path) -> list[DeployedNode]:
+    return [DeployedNode(network, start, number, folder) for number, start in enumerate(starts)]
 
 
-def start_before_names(nodes: list[Node]) -> None:
-    """One after the other; the name of each resolves only when the next one runs already."""
+def start_before_names(nodes: list[DeployedNode]) -> None:
+    """Start the nodes one after the other. The name of each resolves only when the next one is running."""
     for before, node in zip([None, *nodes], nodes, strict=False):
         node.start()
-        assert node.serves("", READY_S), node.log.read_text()  # or the kubelet would start it again
+        # The node must be alive without its peers, or the kubelet would restart it.
+        assert node.serves("", READY_S), node.log.read_text()
         if before is not None:
             before.publish()
     nodes[-1].publish()
 
 
-def raftkv(network: Network, node: Node, *words: str) -> str:
+def raftkv(network: Network, node: DeployedNode, *words: str) -> str:
     ran = network.run("raftkv", "--endpoints", node.endpoint, "--timeout", "20s", *words)
     assert ran.returncode == 0, ran.stderr + node.log.read_text()
     return ran.stdout
 
 
-def members(network: Network, node: Node) -> list[dict[str, Any]]:
+def members(network: Network, node: DeployedNode) -> list[dict[str, Any]]:
     return json.loads(raftkv(network, node, "member", "list", "-o", "json"))["members"]  # type: ignore[no-any-return]
 
 
-def replace_disk(network: Network, old: Node, ordinal: int) -> None:
+def replace_disk(network: Network, old: DeployedNode, ordinal: int) -> None:
+    """Start a pod again without its data, and assert that it becomes ready and has the key `greeting`."""
     old.kill()
     shutil.rmtree(old.data)
-    node = Node(network, places.pod(ordinal), ordinal, old.data.parent)
+    node = DeployedNode(network, places.pod(ordinal), ordinal, old.data.parent)
     node.start()
     assert node.serves(READINESS, READY_S), node.log.read_text()
     assert raftkv(network, node, "get", "greeting") == "greeting\nhello\n"
@@ -129,9 +137,11 @@ def test_pods_start_in_any_order_before_their_names_resolve(
     pods = nodes_of([places.pod(ordinal, first_start=True) for ordinal in range(3)], network, tmp_path)
     first = pods[order[0]]
     first.start()
+    # The first pod is alive, but it is not ready without a majority.
     assert first.serves("", READY_S), first.log.read_text()
     assert not first.serves(READINESS)
-    first.kill()  # a pod may be moved before it ever had company
+    # A pod may be restarted before it has met any peer.
+    first.kill()
     start_before_names([pods[ordinal] for ordinal in order])
     for pod in pods:
         assert pod.serves(READINESS, READY_S), pod.log.read_text()
@@ -163,7 +173,8 @@ def test_a_set_of_three_pods_grows_to_five(network: Network, tmp_path: Path) -> 
     pods = nodes_of([places.pod(ordinal, first_start=ordinal < 3) for ordinal in range(5)], network, tmp_path)
     start_before_names(pods[:3])
     raftkv(network, pods[0], "put", "greeting", "hello")
-    network.publish("raftkv-client", pods[0].endpoint.rpartition(":")[0])  # the Service: a pod that is ready
+    # New pods join through the name of the Service, which leads to a ready pod.
+    network.publish("raftkv-client", pods[0].endpoint.rpartition(":")[0])
 
     start_before_names(pods[3:])
     for pod in pods[3:]:

@@ -1,4 +1,14 @@
-"""Maintenance on real file systems that are nearly full, and the remedies that doctor prints for them."""
+"""Maintenance on real file systems that are nearly full, and the remedies that doctor prints for them.
+
+A real node has a tmpfs of 512 MiB as its data directory. Its *reserve* is 128 MiB. With less free space, the disk
+counts as full (`disk_full`) and the node logs `disk_nearly_full`. With little more, doctor warns of `disk_low`. The
+node also keeps a *ballast* file, which it deletes when it needs that space to start.
+
+`facts(nodes, name, event)` returns a node's log lines of one event, and `ask_raftkv` a command's exit code, stdout and
+stderr. `Operator` runs `raftkv doctor`: `find(name)` waits for a finding, `is_told(text)` asserts that its remedy has
+the text, `run` and `compact` run the remedy's commands, and `sees_it_clear(*remaining)` waits until no other problem is
+left.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +35,9 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]
 
 MIB = 1 << 20
-DISK_MIB, RESERVE_MIB = 512, 128
+DISK_MIB = 512
+RESERVE_MIB = 128
+# These flags make a node compact its Raft log early, so that the log takes little of the disk.
 SHORT_LOG = ("--snapshot-log-bytes", str(4 * MIB), *OFTEN)
 
 
@@ -41,9 +53,11 @@ class Disk:
         subprocess.run(["umount", "--lazy", self.path], check=True)
 
     def leave_free(self, mib):
+        """Grow the other program's file until at most `mib` MiB are free."""
         with (self.path / "other").open("ab") as file:
             while (excess := shutil.disk_usage(self.path).free - mib * MIB) > 0:
-                with contextlib.suppress(OSError):  # the node has written meanwhile
+                # The allocation fails if the node has written meanwhile.
+                with contextlib.suppress(OSError):
                     os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), excess)
 
     def free_other_files(self):
@@ -53,7 +67,8 @@ class Disk:
         """Whether all the used space belongs to a state of this size, its ballast and the Raft log."""
         try:
             log_bytes = sum(path.stat().st_size for path in (self.path / "log").iterdir())
-        except FileNotFoundError:  # LevelDB is still deleting files
+        # LevelDB may still be deleting files.
+        except FileNotFoundError:
             return False
         ballast_bytes = ballast.wanted_bytes(state_mib * MIB, DISK_MIB * MIB)
         if ballast.size_bytes(self.path) != ballast_bytes:
@@ -61,12 +76,14 @@ class Disk:
         return shutil.disk_usage(self.path).used < (state_mib + 2) * MIB + ballast_bytes + log_bytes
 
     def copies(self):
+        """Return the temporary files of backups, snapshots and comparisons."""
         patterns = ("snapshots/*", "incoming/*", "*.tmp", "comparing")
         return [path for pattern in patterns for path in self.path.glob(pattern)]
 
 
 @pytest.fixture
 def disks(tmp_path):
+    """A function that mounts a small disk as the data directory of the named node."""
     with contextlib.ExitStack() as stack:
 
         def mount(name):
@@ -96,28 +113,33 @@ def client(nodes):
 
 
 def value(number):
+    """Return 0.5 MiB that cannot be compressed, and that are always the same for one number."""
     return random.Random(number).randbytes(MIB // 2)
 
 
 def load(client, disk, mib):
-    """Write large values, then many small ones, and wait until the node's files are at rest."""
+    """Write `mib` MiB as 2 * `mib` keys under data/, set `tick` to 0, ..., 99, and wait until the files are at rest."""
     for number in range(2 * mib):
         client.put(f"data/{number:03}", value(number))
     for number in range(100):
         client.put("tick", str(number))
-    client.maintenance.defragment()  # leaves LevelDB nothing to merge
+    # This leaves LevelDB nothing to merge.
+    client.maintenance.defragment()
     # The scrub and `FilePins` keep replaced tables for a while. Their space must not return in the middle of a test.
     until(lambda: disk.holds_only(mib), "the replaced tables are gone, and the ballast has its size")
+    # The ballast grows with the state, up to an eighth of the disk.
     assert (disk.path / "ballast").stat().st_size > min(mib, 63) * MIB
 
 
 def check_data(endpoint, numbers):
+    """Assert that the keys under data/ are exactly those with these numbers, and have their values."""
     with raftkv.Client([endpoint], timeout=60) as client:
         assert client.range("data/", prefix=True, count_only=True).count == len(numbers)
         assert all(client.get(f"data/{number:03}").value == value(number) for number in numbers)
 
 
 def check_takes_writes(nodes, client):
+    """Assert that n1 accepts a write, has no alarm, and has never found its disk full."""
     client.put("tick", "again")
     assert client.maintenance.alarms() == ()
     assert not facts(nodes, "n1", "disk_nearly_full")
@@ -150,6 +172,7 @@ def test_a_crash_during_a_backup_leaves_no_copy(nodes, client, disk):
 
 @pytest.mark.full
 def test_a_node_stops_during_a_backup_that_nobody_reads(nodes, client, disk):
+    """Two stalled backups, of which a worker process makes one and a thread the other, do not hold up the stop."""
     load(client, disk, 30)
     with contextlib.ExitStack() as stack:
         for _ in ("in a worker", "in a thread"):
@@ -160,8 +183,10 @@ def test_a_node_stops_during_a_backup_that_nobody_reads(nodes, client, disk):
 
 @pytest.mark.full
 def test_a_stalled_backup_is_preempted_before_its_tables_stop_writes(nodes, client, disk):
+    """A stalled backup pins 40 MiB of tables that a defragmentation replaces. The node ends it to free that space."""
     load(client, disk, 40)
-    disk.leave_free(RESERVE_MIB + 20)  # no room for a copy, so a thread reads a view
+    # There is no room for a copy, so a thread reads a view of the live database.
+    disk.leave_free(RESERVE_MIB + 20)
     free_bytes = shutil.disk_usage(disk.path).free
     with raftkv.Client(nodes.endpoints) as saver, contextlib.closing(saver.maintenance.snapshot()) as backup:
         next(backup)
@@ -174,6 +199,7 @@ def test_a_stalled_backup_is_preempted_before_its_tables_stop_writes(nodes, clie
 
 @pytest.mark.full
 def test_defragmenting_a_low_disk_works_in_parts(nodes, client, disk):
+    """The 150 MiB of data are more than the free space, so the node cannot rewrite them all at once."""
     load(client, disk, 150)
     disk.leave_free(RESERVE_MIB + 8)
     for _ in range(2):
@@ -183,6 +209,7 @@ def test_defragmenting_a_low_disk_works_in_parts(nodes, client, disk):
 
 
 def test_defragmenting_without_room_is_refused_with_the_bytes_needed(nodes, client, disk):
+    """etcdctl gets an error that it does not retry. With just the space that the error names, the command succeeds."""
     load(client, disk, 20)
     disk.leave_free(8)
     Operator(nodes.endpoints).find("disk_full")
@@ -203,10 +230,12 @@ def test_defragmenting_without_room_is_refused_with_the_bytes_needed(nodes, clie
 @pytest.mark.parametrize("name", ["disk_low", "disk_full"])
 @pytest.mark.parametrize("way", ["other files", "keys"])
 def test_the_remedies_for_a_disk(nodes, client, disk, name, way):
+    """Doctor advises freeing other files or deleting keys. Each way ends each of the two findings."""
     load(client, disk, 60)
     operator = Operator(nodes.endpoints)
 
-    def is_reported():  # the node may still be returning the space of its log
+    def is_reported():
+        """The disk is filled again each time, because the node may still be returning the space of its log."""
         disk.leave_free(RESERVE_MIB + 10 if name == "disk_low" else RESERVE_MIB - 3)
         return name in operator.examine()
 
@@ -231,13 +260,16 @@ def test_the_remedies_for_a_disk(nodes, client, disk, name, way):
 
 @pytest.mark.full
 def test_a_node_that_died_on_a_full_disk_starts_far_enough_to_make_room(nodes, client, disk):
+    """With no byte free, the node exits. It starts again by releasing its ballast, and doctor's remedy then works."""
     load(client, disk, 100)
-    for number in range(200, 212):  # LevelDB must turn these into a table when it opens
+    # LevelDB must turn these writes into a table when it opens, which needs space.
+    for number in range(200, 212):
         client.put(f"data/{number:03}", value(number))
     while nodes.processes["n1"].poll() is None:
         disk.leave_free(0)
         with contextlib.suppress(raftkv.RaftkvError):
-            client.delete("x" * 4000, timeout=2)  # a full disk refuses puts
+            # A full disk refuses puts, so only a delete can make the node write.
+            client.delete("x" * 4000, timeout=2)
     assert nodes.processes["n1"].returncode == EXIT_FATAL
     disk.leave_free(0)
     with nodes.running("n1", *SHORT_LOG) as again:
@@ -259,10 +291,13 @@ def test_a_node_that_died_on_a_full_disk_starts_far_enough_to_make_room(nodes, c
 @pytest.mark.full
 @pytest.mark.parametrize(("short", "work"), [("n1", "sending"), ("n2", "receiving")])
 def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, disks, short, work):
+    """n2 joins while the disk of the node `short` has no room for the snapshot. It catches up once there is room."""
     both = {"n1": disk, "n2": disks("n2")}
-    load(client, disk, 80)  # more than a snapshot may borrow from the reserve
+    # This is more than a snapshot may borrow from the reserve.
+    load(client, disk, 80)
     if short == "n1":
-        disk.leave_free(RESERVE_MIB + 110)  # over a third of the disk, and a snapshot still fits
+        # Doctor warns early: over a third of the disk is free, and a snapshot still fits.
+        disk.leave_free(RESERVE_MIB + 110)
         Operator(nodes.endpoints).find("disk_low")
     both[short].leave_free(RESERVE_MIB + 12)
     nodes.start("n2", "--join", nodes.client["n1"])
@@ -273,7 +308,8 @@ def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, di
 
     both[short].free_other_files()
     if short == "n1":
-        disk.leave_free(RESERVE_MIB + 110)  # room for the file, but not for a copy to write it from
+        # This is room for the snapshot's file, but not for a copy of the state to write it from.
+        disk.leave_free(RESERVE_MIB + 110)
     until(lambda: votes(client, "n2"), "the new member has caught up")
     check_data(nodes.client["n2"], range(160))
     until(lambda: not any(each.copies() for each in both.values()), "the transfer's files are gone")
@@ -283,7 +319,11 @@ def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, di
 @pytest.mark.full
 @pytest.mark.parametrize(("leader", "old"), [("n3", ""), ("n1", "n2"), ("n1", "n1")])
 def test_one_full_disk_of_three(tmp_path, tmp_path_factory, disks, leader, old):
-    """The disk is that of n3. The member `old` runs 0.5.0, which predates the handling of full disks."""
+    """The disk of n3 is full. The cluster keeps taking writes, and n3 stays alive and catches up once it has room.
+
+    The member `old`, if any, runs 0.5.0, which predates the handling of full disks. Under such a leader, writes are
+    refused until n3 has room.
+    """
     disk = disks("n3")
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
@@ -294,13 +334,15 @@ def test_one_full_disk_of_three(tmp_path, tmp_path_factory, disks, leader, old):
             client.cluster.move_leader(leader)
             disk.leave_free(20)
             nodes.wait_logged("n3", "disk_nearly_full")
-            if old == leader:  # it would fill the disk
+            # An old leader would keep sending entries until the disk is full, so n3 raises the alarm.
+            if old == leader:
                 assert "space exceeded" in ask_raftkv(nodes.client["n3"], "put", "tick", "1", "--timeout=30s")[2]
                 disk.free_other_files()
                 until(lambda: client.maintenance.alarms() == (), "the end of the alarm")
             else:
                 Operator(nodes.endpoints).find("disk_full")
-            for number in range(60):  # more than is free
+            # These 30 MiB are more than the 20 MiB that were free.
+            for number in range(60):
                 client.put(f"data/{number:03}", value(number))
             assert client.maintenance.alarms() == ()
             if old != leader:
@@ -325,6 +367,10 @@ def three_nodes(tmp_path, *flags):
 @pytest.mark.full
 @pytest.mark.parametrize(("flags", "rounds"), [((), 1), (SHORT_LOG, 3)], ids=["backlog", "snapshot"])
 def test_a_needed_node_with_half_of_its_reserve_gone_catches_up(tmp_path, disks, flags, rounds):
+    """The full n3 lags behind. When n2 dies, the majority needs n3, which catches up within the 55 MiB that it has.
+
+    With the default flags it gets the missing entries, and with a short log it gets a snapshot.
+    """
     disk = disks("n3")
     with three_nodes(tmp_path, *flags) as (nodes, client):
         disk.leave_free(55)
@@ -335,17 +381,25 @@ def test_a_needed_node_with_half_of_its_reserve_gone_catches_up(tmp_path, disks,
         nodes.kill("n2")
         assert client.delete("data/000").deleted == 1
         check_data(nodes.client["n3"], range(1, 20))
-        nodes.stop("n3")  # completes the log
+        # The log is complete once the node has stopped.
+        nodes.stop("n3")
         assert bool(facts(nodes, "n3", "snapshot_installed")) == bool(flags)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("way", "kept"), [("snapshot", 20), ("backlog", 120), ("replace", 120)])
 def test_a_node_that_its_data_has_filled_returns_after_a_delete(tmp_path, disks, way, kept):
+    """The cluster's data fills the disk of n3. The operator deletes all but `kept` keys, as doctor advises.
+
+    The column `way` says how n3 returns. If it has missed only two writes, it catches up from the log ("backlog"). If
+    it has missed 100, it needs a snapshot, which fits if few keys are kept ("snapshot"). Otherwise doctor advises
+    emptying its directory ("replace").
+    """
     disk = disks("n3")
     disk.leave_free(RESERVE_MIB + 250)
     with three_nodes(tmp_path, f"--snapshot-log-bytes={32 * MIB}") as (nodes, client):
-        operator, numbers = Operator(nodes.endpoints), itertools.count()
+        operator = Operator(nodes.endpoints)
+        numbers = itertools.count()
 
         def write(count):
             for number in itertools.islice(numbers, count):
@@ -354,7 +408,8 @@ def test_a_node_that_its_data_has_filled_returns_after_a_delete(tmp_path, disks,
         write(260)
         until(lambda: disk.leave_free(RESERVE_MIB - 5) or "disk_full" in operator.examine(), "the disk is full")
         write(2 if way == "backlog" else 100)
-        disk.leave_free(RESERVE_MIB - 5)  # the node may have returned some space meanwhile
+        # The node may have returned some space meanwhile.
+        disk.leave_free(RESERVE_MIB - 5)
         operator.find("disk_full")
         operator.is_told("delete keys")
         for number in range(kept, next(numbers)):
@@ -373,12 +428,14 @@ def test_a_node_that_its_data_has_filled_returns_after_a_delete(tmp_path, disks,
             wait_voters(client, 3)
         until(lambda: shutil.disk_usage(disk.path).free > (RESERVE_MIB + 30) * MIB, "the disk has room")
         check_data(nodes.client["n3"], range(kept))
-        nodes.stop("n3")  # completes the log
+        # The log is complete once the node has stopped.
+        nodes.stop("n3")
         assert bool(facts(nodes, "n3", "snapshot_installed")) == (way != "backlog")
 
 
 @pytest.mark.full
 def test_the_alarm_ends_without_the_node_that_raised_it(tmp_path, disks):
+    """Two of three disks are full, so the leader n1 raises the alarm. After n1 has died, its successor ends it."""
     full = {name: disks(name) for name in ("n2", "n3")}
     with three_nodes(tmp_path) as (nodes, client):
         for name, disk in full.items():

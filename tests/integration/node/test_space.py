@@ -1,4 +1,8 @@
-"""Room for writes, among real processes: what fills the quota, what makes room again, and what the numbers say."""
+"""The quota and the disk of real nodes: what fills them, what makes room again, and what the statuses report.
+
+Each test starts its own cluster, most with a quota of a few MiB. Unless --auto-compaction-retention is 0, the leader
+compacts old history when the database nears its quota.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +42,13 @@ def fill(client: raftkv.Client) -> None:
 
 @pytest.mark.full
 def test_one_busy_key_never_fills_the_quota(raftkv_cluster_factory: Clusters) -> None:
-    """Old history goes before a write is refused; the latest revisions stay as long as there is room for them."""
+    """Old history is compacted before a write is refused. The latest revisions and other keys stay."""
     cluster = raftkv_cluster_factory(nodes=3, arguments=("--quota-backend-bytes", str(4 * MIB)))
     with raftkv.Client(cluster.endpoints, timeout=30) as client:
         first = client.put("other", "stays").revision
         value = b"x" * 100_000
-        for _ in range(200):  # five times the quota
+        # These 20 MB are about five times the quota.
+        for _ in range(200):
             last = client.put("busy", value).revision
         assert client.maintenance.alarms() == ()
         assert client.get("busy", revision=last - 1) is not None
@@ -55,7 +60,7 @@ def test_one_busy_key_never_fills_the_quota(raftkv_cluster_factory: Clusters) ->
 
 @pytest.mark.full
 def test_the_disk_gets_back_what_history_took(raftkv_cluster_factory: Clusters) -> None:
-    """Nobody asks for a defragmentation."""
+    """After 100 MiB of writes to one key, the files shrink below half of that without a requested defragmentation."""
     cluster = raftkv_cluster_factory(nodes=1, arguments=("--quota-backend-bytes", str(4 * MIB)))
     with raftkv.Client(cluster.endpoints, timeout=30) as client:
         for _ in range(100):
@@ -64,7 +69,7 @@ def test_the_disk_gets_back_what_history_took(raftkv_cluster_factory: Clusters) 
 
 
 def test_the_quota_takes_what_fits_and_no_more(raftkv_cluster_factory: Clusters) -> None:
-    """Many writes at a time; then the recipe for a full database: compact, defrag, disarm."""
+    """80 concurrent puts offer 20 MB to a quota of 8 MiB. Deleting, compacting, defragmenting and disarming helps."""
     cluster = raftkv_cluster_factory(nodes=3, arguments=("--quota-backend-bytes", str(8 * MIB)))
     size = 250_000
     refusals: set[str] = set()
@@ -80,18 +85,22 @@ def test_the_quota_takes_what_fits_and_no_more(raftkv_cluster_factory: Clusters)
 
         with ThreadPoolExecutor(16) as threads:
             done = sum(threads.map(put, range(80)))
+        # The overhead of the keys may cost the room of one value.
         assert (8 * MIB) // size - 1 <= done <= (8 * MIB) // size
         assert refusals == {"etcdserver: mvcc: database space exceeded"}
-        for name in cluster.names:  # at once, also where nobody wrote
+        # Every node reports the alarm at once, although only n1 was called.
+        for name in cluster.names:
             with raftkv.Client([cluster.endpoint(name)], timeout=30) as own:
                 assert [alarm.name for alarm in own.maintenance.alarms()] == ["NOSPACE"]
         for number in range(0, 80, 2):
             client.delete(f"key{number:03}")
+        # This delete finds nothing, and only supplies the current revision.
         client.compact(client.delete("key002").revision)
         client.maintenance.defragment()
         client.maintenance.disarm()
         assert put(100)
         (own,) = statuses(client)
+        # About half of the 8 MiB was deleted.
         assert own.db_size_in_use < 6 * MIB
         assert own.db_size < 8 * MIB
 
@@ -112,7 +121,8 @@ def test_the_manuals_recipe_for_a_full_database(raftkv_cluster_factory: Clusters
         )
 
     with raftkv.Client(cluster.endpoints, timeout=30) as client:
-        for _ in range(3):  # it works each time
+        # The recipe works each time.
+        for _ in range(3):
             with pytest.raises(raftkv.RaftkvError, match="database space exceeded"):
                 fill(client)
             assert "alarm:NOSPACE" in run("etcdctl alarm list").stdout
@@ -121,7 +131,8 @@ def test_the_manuals_recipe_for_a_full_database(raftkv_cluster_factory: Clusters
             assert client.put("busy", "1")
     for endpoint in cluster.endpoints:
         with raftkv.Client([endpoint], timeout=30) as client:
-            client.get("busy")  # linearizable: this node has applied the last write
+            # After this linearizable read, the node has applied the last write.
+            client.get("busy")
     hashes = run("etcdctl endpoint hashkv").stdout.splitlines()
     assert len({line.rpartition(", ")[2] for line in hashes}) == 1
 
@@ -159,7 +170,8 @@ def test_hashes_are_the_same_after_restarts_compactions_and_defragmentation(raft
         found = set()
         for endpoint in cluster.endpoints:
             with raftkv.Client([endpoint], timeout=30) as client:
-                client.get("key0")  # linearizable: this node has applied the writes and the compaction
+                # After this linearizable read, the node has applied the writes and the compaction.
+                client.get("key0")
                 found.update(each.hash for each in client.maintenance.hash_kv(revision))
         return found
 
@@ -173,6 +185,7 @@ def test_hashes_are_the_same_after_restarts_compactions_and_defragmentation(raft
     assert hashes() == before
 
 
+# This script mounts a tmpfs of 400 MiB at the --data-dir of the command that it is given, and then runs that command.
 ON_A_SMALL_DISK = """
 for word; do
     [ "$before" = --data-dir ] && mkdir -p "$word" && mount -t tmpfs -o size=400m tmpfs "$word"
@@ -184,7 +197,7 @@ exec "$@"
 
 @pytest.mark.system
 def test_a_disk_that_fills_up_stops_writes_and_not_the_node(tmp_path: Path) -> None:
-    """Far below the quota. What is freed can be used again."""
+    """The disk is full far below the quota. The node refuses puts but serves reads, and can reuse freed space."""
     command = ("unshare", "--map-root-user", "--mount", "sh", "-c", ON_A_SMALL_DISK, "sh", *NODE_COMMAND)
     with LocalCluster(1, directory=tmp_path / "cluster", command=command) as cluster:
         with raftkv.Client(cluster.endpoints, timeout=30) as client:
@@ -206,6 +219,7 @@ def test_a_disk_that_fills_up_stops_writes_and_not_the_node(tmp_path: Path) -> N
 
 
 def can_put(client: raftkv.Client) -> bool:
+    """Try a put. If it fails, disarm the alarm, which the node may have raised again before the space was free."""
     try:
         client.put("small", "1")
     except raftkv.RaftkvError:

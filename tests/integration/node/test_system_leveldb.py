@@ -1,4 +1,7 @@
-"""A node on the system's LevelDB library, and on a machine that has none."""
+"""A real node on the system's LevelDB library, and on a machine that has none.
+
+By default a node uses the LevelDB inside the package plyvel. With RAFTKV_LEVELDB=system, it loads the system's library.
+"""
 
 import re
 
@@ -11,6 +14,7 @@ from tests.support.nodes import OFTEN, Nodes, facts
 
 pytestmark = pytest.mark.integration
 
+# As sitecustomize.py, this code makes the import of plyvel and the loading of the system's library fail.
 NO_LEVELDB = """
 import ctypes, sys
 sys.modules.update(plyvel=None, plyvel_next=None)
@@ -22,6 +26,7 @@ ADVICE = "raftkv needs the library of LevelDB 1.22 or later"
 
 @pytest.mark.system
 def test_a_killed_nodes_data_moves_between_the_bindings(tmp_path):
+    """The node runs on plyvel, on the system's library, and on plyvel again. Each run finds all earlier writes."""
     stored = {}
     with Nodes(tmp_path, 1) as nodes:
         for turn, choice in enumerate(["", "system", ""]):
@@ -33,6 +38,7 @@ def test_a_killed_nodes_data_moves_between_the_bindings(tmp_path):
                     stored[f"k{turn * 20 + number}"] = value = f"{turn}" * 1000
                     client.put(f"k{turn * 20 + number}", value)
             nodes.kill("n1")
+        # A node logs this warning if it cannot keep LevelDB from mapping its tables into memory.
         assert not facts(nodes, "n1", "tables_mapped")
         assert "RAFTKV_LEVELDB" not in nodes.log("n1"), "it is a known variable"
 
@@ -45,6 +51,7 @@ def without_leveldb(tmp_path):
 
 
 def assert_advises(errors):
+    """Assert that the error output is a single line with the advice, and so no traceback."""
     (line,) = errors.splitlines()
     assert ADVICE in line
 

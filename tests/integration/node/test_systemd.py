@@ -1,4 +1,10 @@
-"""What a node reports through NOTIFY_SOCKET. The tests stand in for systemd with a socket of their own."""
+"""What a real node reports to systemd through NOTIFY_SOCKET, and how it marks its lines for the journal.
+
+The tests stand in for systemd with a socket of their own. `Nodes(tmp_path, 2)` is a cluster of two, so n1 has no quorum
+without n2. n1 writes its stdout and stderr to `tmp_path/n1.log`. A node takes that stream for the journal if
+JOURNAL_STREAM names its device and inode. It then begins each line with <3> for an error, <4> for a warning or <6> for
+information.
+"""
 
 import json
 import os
@@ -16,12 +22,14 @@ from tests.support.nodes import Nodes
 
 @pytest.fixture
 def manager():
+    """The socket on which systemd would receive notifications. Each test binds it."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.settimeout(30)
         yield listener
 
 
 def received_until(manager, last):
+    """Return the notifications up to and including `last`."""
     messages = [manager.recv(4096).decode()]
     while messages[-1] != last:
         messages.append(manager.recv(4096).decode())
@@ -29,7 +37,8 @@ def received_until(manager, last):
 
 
 def test_a_node_is_ready_only_when_its_cluster_is(manager, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)  # the whole path may be too long for a socket
+    # An absolute path may be too long for a socket.
+    monkeypatch.chdir(tmp_path)
     manager.bind("notify")
     with Nodes(tmp_path, 2) as nodes:
         monkeypatch.setenv("NOTIFY_SOCKET", "notify")
@@ -40,11 +49,12 @@ def test_a_node_is_ready_only_when_its_cluster_is(manager, tmp_path, monkeypatch
         assert "STATUS=serving" in received_until(manager, "READY=1")
         with Client(nodes.client["n1"]) as client:
             client.put("key", "value")
+        # The node does not report its readiness a second time.
         nodes.kill("n2")
         nodes.stop("n1")
         assert "READY=1" not in received_until(manager, "STOPPING=1")
 
-        # After a restart, the node's addresses are already published.
+        # After a restart, the node's addresses are already published. Even so, it is not ready without a quorum.
         monkeypatch.setenv("NOTIFY_SOCKET", "notify")
         nodes.start("n1")
         messages = received_until(manager, "STATUS=not serving: no leader")
@@ -67,6 +77,7 @@ def test_log_lines_have_priorities_only_in_the_journal(tmp_path, monkeypatch, is
     (tmp_path / "n1.log").touch()
     stream = (tmp_path / "n1.log" if is_journal else tmp_path).stat()
     monkeypatch.setenv("JOURNAL_STREAM", f"{stream.st_dev}:{stream.st_ino}")
+    # An unknown variable makes the node log a warning.
     monkeypatch.setenv("RAFTKV_NO_SUCH_THING", "1")
     with Nodes(tmp_path, 1) as nodes, nodes.running("n1"):
         pass
@@ -79,6 +90,7 @@ def test_log_lines_have_priorities_only_in_the_journal(tmp_path, monkeypatch, is
     [((), "was interrupted", True), (("--tick-ms=0",), "--tick-ms", True), ((), "was interrupted", False)],
 )
 def test_the_error_that_stops_a_start_has_a_priority(tmp_path, monkeypatch, is_journal, flags, said):
+    """The start fails on the marker file of an interrupted restore, or before that on an invalid flag."""
     (tmp_path / "n1.log").touch()
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "restore-unfinished").touch()
@@ -94,6 +106,7 @@ def test_the_error_that_stops_a_start_has_a_priority(tmp_path, monkeypatch, is_j
 
 
 def run(address, then=""):
+    """Run a program that notifies `address` of a stop, and then executes the code `then`."""
     program = f"from raftkv.server.process.systemd import Systemd; systemd = Systemd(); systemd.on_stopping(); {then}"
     environment = {**os.environ, "NOTIFY_SOCKET": address}
     return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)

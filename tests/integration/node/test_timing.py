@@ -1,4 +1,7 @@
-"""Slow disks are no reason for another leader; a better disk is one. Real processes."""
+"""Among real nodes, a leader stays if all disks are slow, and steps down if only its own is.
+
+`inject("slow-disk", nodes, seconds)` delays each disk sync of those nodes.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,17 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.integration, pytest.mark.failover]
 
 WRITE_S = 1.0
-"""Far longer than the election timeout."""
+"""The delay of each disk sync. It is far longer than the election timeout."""
 
 
 def events(cluster: AsyncLocalCluster, name: str) -> list[tuple[str, str]]:
+    """Return the event and the detail of each line in a node's log."""
     return [(fact["event"], str(fact.get("detail", ""))) for fact in facts(cluster, name)]
 
 
 @pytest.mark.timeout(240)
 async def test_a_cluster_on_slow_disks_takes_writes_and_elects() -> None:
+    """No leader steps down for its disk during eight writes, and the slow nodes can still replace a dead leader."""
     async with (
         AsyncLocalCluster(3) as cluster,
         AsyncClient(cluster.endpoints, timeout=60) as client,

@@ -1,4 +1,7 @@
-"""What callers store never comes into a node's log, whichever way it is written and whatever fails meanwhile."""
+"""What callers store never comes into a real node's log, whichever way it is written and whatever fails meanwhile.
+
+The nodes log at the level debug, and the keys and values contain a random marker.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ Factory = Callable[..., LocalCluster]
 
 @contextlib.contextmanager
 def no_more_files(pids: list[int]) -> Iterator[None]:
-    """Whatever these processes would open fails."""
+    """Make every attempt of these processes to open a file or a socket fail during the block."""
     before = {pid: resource.prlimit(pid, resource.RLIMIT_NOFILE) for pid in pids}
     for pid, (_, hard) in before.items():
         resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, hard))
@@ -38,12 +41,13 @@ def no_more_files(pids: list[int]) -> Iterator[None]:
         yield
     finally:
         for pid, limits in before.items():
-            with contextlib.suppress(ProcessLookupError):  # it may end itself
+            # A node may have exited because of the limit.
+            with contextlib.suppress(ProcessLookupError):
                 resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
 
 
 def write_all_ways(cluster: LocalCluster, marker: str, number: int) -> None:
-    """As the SDK does, as etcdctl does, and under locks. Faults are expected."""
+    """Send the marker in keys, values and lock names, through the SDK, plain gRPC and etcdctl. Any call may fail."""
     value = f"{marker} {number} ".encode() * 2_000
     trouble = (raftkv.RaftkvError, grpc.RpcError)
 
@@ -60,16 +64,20 @@ def write_all_ways(cluster: LocalCluster, marker: str, number: int) -> None:
         with grpc.insecure_channel(cluster.endpoint(name)) as channel:
             for method, request in (
                 ("etcdserverpb.KV/Put", kv_pb2.PutRequest(key=marker.encode(), value=value)),
-                ("etcdserverpb.KV/Put", kv_pb2.PutRequest(value=value)),  # without a key: refused
-                ("v3lockpb.Lock/Lock", lock_pb2.LockRequest(name=marker.encode(), lease=4711)),  # no such lease
+                # A put without a key is refused.
+                ("etcdserverpb.KV/Put", kv_pb2.PutRequest(value=value)),
+                # There is no such lease.
+                ("v3lockpb.Lock/Lock", lock_pb2.LockRequest(name=marker.encode(), lease=4711)),
             ):
                 call = channel.unary_unary(f"/{method}", request_serializer=type(request).SerializeToString)
                 with contextlib.suppress(*trouble):
                     call(request, timeout=1)
-            with contextlib.suppress(*trouble):  # bytes that are no request
+            # These bytes are not a valid request.
+            with contextlib.suppress(*trouble):
                 channel.unary_unary("/etcdserverpb.KV/Put")(value, timeout=1)
 
-    with ThreadPoolExecutor(6) as threads:  # so that calls which get no answer wait together
+    # The threads let the calls that get no answer wait together.
+    with ThreadPoolExecutor(6) as threads:
         list(chain(threads.map(by_the_sdk, range(3)), threads.map(by_grpc, cluster.names)))
     if os.environ.get("RAFTKV_TEST_SYSTEM") and (etcdctl := shutil.which("etcdctl")):
         environment = {**os.environ, "ETCDCTL_API": "3"}
@@ -79,6 +87,7 @@ def write_all_ways(cluster: LocalCluster, marker: str, number: int) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="prlimit is of Linux")
 def test_a_marker_that_was_written_is_in_no_log(raftkv_cluster_factory: Factory) -> None:
+    """The marker is written to a healthy cluster, just after the leader's death, and while no node can open a file."""
     cluster = raftkv_cluster_factory(nodes=3, arguments=("--log-level", "debug"))
     marker = f"secret{secrets.token_hex(8)}"
     leader = cluster.wait_leader()
@@ -94,7 +103,8 @@ def test_a_marker_that_was_written_is_in_no_log(raftkv_cluster_factory: Factory)
             cluster.restart(name, wait=False)
     cluster.wait_healthy()
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
-        client.put(marker, marker)  # it was not the cluster that kept it out
+        # At least this write certainly reaches the nodes.
+        client.put(marker, marker)
         assert client.get(marker) is not None
     for name in cluster.names:
         log = cluster.log(name).read_text()
@@ -104,6 +114,9 @@ def test_a_marker_that_was_written_is_in_no_log(raftkv_cluster_factory: Factory)
 
 @pytest.mark.full
 def test_the_last_words_about_a_damaged_table_quote_no_key(raftkv_cluster_factory: Factory) -> None:
+    """A bit flips in a table whose keys all have the marker. The report of the damage has it neither as text nor as
+    hex.
+    """
     cluster = raftkv_cluster_factory(nodes=1, arguments=("--log-level", "debug"))
     marker = f"secret{secrets.token_hex(8)}"
     with raftkv.Client(cluster.endpoints, timeout=30) as client:

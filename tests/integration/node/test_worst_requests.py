@@ -1,6 +1,9 @@
 """The worst that each RPC and route allows within the limits, against nodes with little memory.
 
-Beside each request, another user holds a lock with a TTL of 3 s. No node may stop, and the lock must not be lost.
+The table `WORST` has a row of expensive requests for each RPC. Three real nodes, each limited to 750 MB of address
+space, hold 20,000 small keys on one lease (`MANY`) and 24 values of 1 MB (`BIG`). The user shop may use the keys under
+shop/. Beside each request, another client holds a lock with a TTL of 3 s. No node may stop, and the lock must not be
+lost.
 """
 
 from __future__ import annotations
@@ -35,18 +38,25 @@ from tests.support.commands import NODE
 MIB = 1 << 20
 CAPPED = ("sh", "-c", 'ulimit -v 750000; exec "$@"', "sh", *NODE)
 LONG = b"shop/" + b"/" * (MIB + MIB // 4)
+"""A key of 1.25 MiB, which just fits into a request."""
 NAME = "n" * MIB
-MANY, BIG = {"key": b"shop/many/", "range_end": b"shop/many0"}, {"key": b"shop/big/", "range_end": b"shop/big0"}
-MANY_KEYS, BIG_KEYS, LEASE = 20_000, 24, 7
+MANY = {"key": b"shop/many/", "range_end": b"shop/many0"}
+BIG = {"key": b"shop/big/", "range_end": b"shop/big0"}
+MANY_KEYS = 20_000
+BIG_KEYS = 24
+LEASE = 7
 FLAG = {"request_put": {"key": b"shop/flag"}}
+"""A put that makes a transaction a write."""
 EXISTS = {**MANY, "target": "VERSION", "result": "GREATER", "version": 0}
 BY_VALUE = {"sort_target": "VALUE", "sort_order": "DESCEND"}
-PADDING = b"\xfa\x7f\x00" * (MIB // 3)  # an unknown field, many times
+# These bytes are a third of a million repetitions of an unknown protobuf field.
+PADDING = b"\xfa\x7f\x00" * (MIB // 3)
 
 FILES = [
     importlib.import_module(f"{_pb.__name__}.{module.name}").DESCRIPTOR
     for module in pkgutil.iter_modules(_pb.__path__)
-    if module.name.endswith("_pb2") and module.name != "raft_pb2"  # only members reach the peer port's service
+    # Only members reach the service of the peer port.
+    if module.name.endswith("_pb2") and module.name != "raft_pb2"
 ]
 METHODS = {
     f"{service.name}/{method.name}": method
@@ -57,7 +67,9 @@ METHODS = {
 
 
 @dataclass
-class Site:
+class FilledCluster:
+    """The cluster, the connections to n1, and the token of each user."""
+
     cluster: LocalCluster
     root: raftkv.Client
     channel: grpc.Channel
@@ -75,72 +87,87 @@ class Site:
             call.cancel()
 
     def post(self, path: str, body: str, user: str, method: str = "POST") -> int:
+        """Send an HTTP request to n1, and return the status of the answer."""
         with contextlib.closing(http.client.HTTPConnection(self.address, timeout=120)) as connection:
             connection.request(method, path, body, {"Authorization": self.tokens[user]} if user else {})
             return connection.getresponse().status
 
     def memory_mib(self) -> int:
+        """Return the resident memory of n1."""
         status = Path(f"/proc/{self.cluster.process('n1').pid}/status").read_text()
         return int(status.partition("VmRSS:")[2].split()[0]) // 1024
 
 
 @dataclass
-class Shape:
-    """One request. It is sent by gRPC, and as JSON if the RPC has a route."""
+class Request:
+    """One request. Calling it sends it by gRPC, and also as JSON if the RPC has a route and `as_json` is set.
+
+    `outcome` is the expected result: "OK", the name of raftkv's error, or else gRPC's code. "|" separates alternatives.
+    """
 
     fields: dict
-    outcome: str = "OK"  # the name of raftkv's error, or else gRPC's code
+    outcome: str = "OK"
     user: str = "shop"
     padding: bytes = b""
     as_json: bool = True
 
-    def __call__(self, site: Site, name: str) -> None:
+    def __call__(self, target: FilledCluster, name: str) -> None:
         method = METHODS[name]
         request = GetMessageClass(method.input_type)(**self.fields)
         try:
-            site.call(name, request.SerializeToString() + self.padding, user=self.user)
+            target.call(name, request.SerializeToString() + self.padding, user=self.user)
             outcome = "OK"
         except grpc.RpcError as error:
             outcome = dict(error.trailing_metadata()).get("raftkv-error") or error.code().name
         assert outcome in self.outcome.split("|")
         paths = [path for path, route in ROUTES.items() if route.grpc_path.endswith(f".{name}")]
         if paths and self.as_json:
-            status = site.post(f"/v3/{paths[0]}", json_format.MessageToJson(request, indent=None), self.user)
+            status = target.post(f"/v3/{paths[0]}", json_format.MessageToJson(request, indent=None), self.user)
             assert status < 500 or (status, outcome) == (501, "NOT_SUPPORTED")
 
 
-def as_root(outcome: str = "OK", **fields) -> Shape:
-    return Shape(fields, outcome, user="root")
+def as_root(outcome: str = "OK", **fields) -> Request:
+    return Request(fields, outcome, user="root")
 
 
-def padded(outcome: str = "OK", user: str = "root", **fields) -> Shape:
-    return Shape(fields, outcome, user, PADDING, as_json=False)
+def padded(outcome: str = "OK", user: str = "root", **fields) -> Request:
+    """Return a request with 1 MiB of unknown fields, for an RPC whose own fields cannot be large."""
+    return Request(fields, outcome, user, PADDING, as_json=False)
 
 
 def nested(depth: int, width: int, leaf: dict) -> dict:
+    """Return a transaction that is a tree of this depth and width, with `leaf` at each end."""
     return leaf if not depth else {"success": [{"request_txn": nested(depth - 1, width, leaf)}] * width}
 
 
-def many_watches_of_one_delete(site: Site, name: str) -> None:
-    site.root.txn().then(*(raftkv.Put(f"shop/w/{number}", "") for number in range(128))).commit()
+def many_watches_of_one_delete(target: FilledCluster, name: str) -> None:
+    """1,000 watches on one stream each get a confirmation without events, and then a delete of 128 keys."""
+    target.root.txn().then(*(raftkv.Put(f"shop/w/{number}", "") for number in range(128))).commit()
     create = {
         "key": b"shop/w/",
         "range_end": b"shop/w0",
-        "start_revision": site.root.delete("shop/w/", prefix=True).revision,
+        "start_revision": target.root.delete("shop/w/", prefix=True).revision,
     }
-    responses = site.call(
+    responses = target.call(
         name, *[watch_pb2.WatchRequest(create_request=create).SerializeToString()] * 1000, responses=2000
     )
     assert sorted(len(watch_pb2.WatchResponse.FromString(raw).events) for raw in responses) == [0] * 1000 + [128] * 1000
 
 
-def stored_results_stay_within_their_share(site: Site, name: str, per_entry: int = 20) -> None:
+def stored_results_stay_within_their_share(target: FilledCluster, name: str, per_entry: int = 20) -> None:
+    """100 sessions each store a result of 1 MB for retries. The cluster must expire some of them to bound that space.
+
+    `per_entry` is the number of writes that are sent together.
+    """
+
     def ask(method: str, payloads: list[bytes], sessions: list[int]) -> list[session_pb2.SessionResponse]:
         requests = [
             {"id": number, "method": method, "payload": payload, "session": session, "seq": int(session > 0)}
             for number, (payload, session) in enumerate(zip(payloads, sessions, strict=True), 1)
         ]
-        batches = site.call(name, session_pb2.SessionRequests(requests=requests).SerializeToString(), responses=1 << 30)
+        batches = target.call(
+            name, session_pb2.SessionRequests(requests=requests).SerializeToString(), responses=1 << 30
+        )
         return [response for raw in batches for response in session_pb2.SessionResponses.FromString(raw).responses]
 
     sessions = [
@@ -152,25 +179,31 @@ def stored_results_stay_within_their_share(site: Site, name: str, per_entry: int
     for first in range(0, 100, per_entry):
         responses = ask("SESSION_METHOD_TXN", [txn] * per_entry, sessions[first : first + per_entry])
         assert all(len(each.payload) > 1_000_000 for each in responses)
-    site.root.put("after", "the leader has had a turn")
+    target.root.put("after", "the leader has had a turn")
     for _ in range(100):
         if any(each.error.reason == "SESSION_EXPIRED" for each in ask("SESSION_METHOD_TXN", [txn] * 3, sessions[-3:])):
             return
     raise AssertionError("100 MB of results are kept under a quota of 256 MiB")
 
 
-def a_large_result_through_the_sdk(site: Site, name: str) -> None:
-    result = site.root.txn().then(raftkv.Put("shop/flag", "1"), *[raftkv.Get("shop/big/", prefix=True)] * 2).commit()
+def a_large_result_through_the_sdk(target: FilledCluster, name: str) -> None:
+    """A result of 48 MB is delivered. One of 3 GB is not, but its write is applied and the SDK says so."""
+    result = target.root.txn().then(raftkv.Put("shop/flag", "1"), *[raftkv.Get("shop/big/", prefix=True)] * 2).commit()
     assert [[len(item.value) for item in each] for each in result.results[1:]] == [[1_000_000] * BIG_KEYS] * 2
     with pytest.raises(raftkv.OutcomeUnknown, match="the write was applied, but the response would exceed") as caught:
-        site.root.txn().then(raftkv.Put("shop/flag", "2"), *[raftkv.Get("shop/big/", prefix=True)] * 127).commit()
-    assert (caught.value.code, site.root.get("shop/flag").value) == ("RESULT_NOT_KEPT", b"2")
+        target.root.txn().then(raftkv.Put("shop/flag", "2"), *[raftkv.Get("shop/big/", prefix=True)] * 127).commit()
+    assert caught.value.code == "RESULT_NOT_KEPT"
+    assert target.root.get("shop/flag").value == b"2"
 
 
-def slow_client(site: Site, path: str, calls: int, body: bytes, *, ends: bool, user: str) -> socket.socket:
-    """Start calls on one connection without ever granting window."""
-    host, _, port = site.address.rpartition(":")
-    peer, wire = h2.connection.H2Connection(), socket.create_connection((host, int(port)), timeout=60)
+def slow_client(target: FilledCluster, path: str, calls: int, body: bytes, *, ends: bool, user: str) -> socket.socket:
+    """Start `calls` calls on one HTTP/2 connection, and never grant the window to receive their responses.
+
+    `ends` says whether each request is completed.
+    """
+    host, _, port = target.address.rpartition(":")
+    peer = h2.connection.H2Connection()
+    wire = socket.create_connection((host, int(port)), timeout=60)
     peer.initiate_connection()
 
     def exchange() -> None:
@@ -182,7 +215,7 @@ def slow_client(site: Site, path: str, calls: int, body: bytes, *, ends: bool, u
 
     exchange()
     head = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "n1")]
-    head += [("content-type", "application/grpc"), *([("token", site.tokens[user])] if user else [])]
+    head += [("content-type", "application/grpc"), *([("token", target.tokens[user])] if user else [])]
     for stream in range(1, 2 * calls, 2):
         while peer.outbound_flow_control_window < len(body):
             peer.receive_data(wire.recv(1 << 16))
@@ -193,82 +226,87 @@ def slow_client(site: Site, path: str, calls: int, body: bytes, *, ends: bool, u
     return wire
 
 
-def unfinished_requests(site: Site, name: str) -> None:
-    before = site.memory_mib()
-    wire = slow_client(site, "/raftkv.v1.KV/Put", 200, b"\0" + MIB.to_bytes(4) + bytes(MIB - 6), ends=False, user="")
+def unfinished_requests(target: FilledCluster, name: str) -> None:
+    """200 requests of 1 MiB each lack their last byte. The node buffers under half of that, and serves others."""
+    before = target.memory_mib()
+    wire = slow_client(target, "/raftkv.v1.KV/Put", 200, b"\0" + MIB.to_bytes(4) + bytes(MIB - 6), ends=False, user="")
     with wire:
-        assert site.memory_mib() - before < 100
-        site.root.put("shop/flag", bytes(MIB))
+        assert target.memory_mib() - before < 100
+        target.root.put("shop/flag", bytes(MIB))
 
 
-def unread_responses(site: Site, name: str) -> None:
-    before = site.memory_mib()
+def unread_responses(target: FilledCluster, name: str) -> None:
+    """320 responses of 1 MB are never read. The node grows by less than 200 MiB, and serves others."""
+    before = target.memory_mib()
     request = kv_pb2.RangeRequest(key=b"shop/big/0", serializable=True).SerializeToString()
     with contextlib.ExitStack() as connections:
         for _ in range(16):
             body = b"\0" + len(request).to_bytes(4) + request
-            connections.enter_context(slow_client(site, "/raftkv.v1.KV/Range", 20, body, ends=True, user="shop"))
-        time.sleep(4 * STALLED_S)  # stalled responses are preempted for waiting ones, which must reuse their memory
-        assert len(site.root.range("shop/big/", prefix=True).items) == BIG_KEYS
-        assert site.memory_mib() - before < 200
+            connections.enter_context(slow_client(target, "/raftkv.v1.KV/Range", 20, body, ends=True, user="shop"))
+        # Stalled responses are preempted for waiting ones, which must reuse their memory.
+        time.sleep(4 * STALLED_S)
+        assert len(target.root.range("shop/big/", prefix=True).items) == BIG_KEYS
+        assert target.memory_mib() - before < 200
 
 
-def long_queries(site: Site, name: str) -> None:
+def long_queries(target: FilledCluster, name: str) -> None:
     for page in ("/version", "/health", "/livez", "/readyz", "/metrics"):
-        assert site.post(f"{page}?{'exclude=a&' * 1000}", "", "root", "GET") == 200
+        assert target.post(f"{page}?{'exclude=a&' * 1000}", "", "root", "GET") == 200
 
 
-# In this order: the last rows delete what the others read.
-WORST: dict[str, list[Callable[[Site, str], None]]] = {
+# The rows run in this order, because the last ones delete what the others read.
+WORST: dict[str, list[Callable[[FilledCluster, str], None]]] = {
     "KV/Range": [
-        Shape({**MANY, **BY_VALUE}),
-        Shape({**BIG, **BY_VALUE, "keys_only": True}),
-        Shape(BIG),
-        Shape({"key": LONG}),
+        Request({**MANY, **BY_VALUE}),
+        Request({**BIG, **BY_VALUE, "keys_only": True}),
+        Request(BIG),
+        Request({"key": LONG}),
         unread_responses,
     ],
-    "KV/RangeStream": [Shape(BIG), Shape({**MANY, "count_only": True})],
-    "KV/Put": [Shape({"key": LONG, "prev_kv": True}), unfinished_requests],
+    "KV/RangeStream": [Request(BIG), Request({**MANY, "count_only": True})],
+    "KV/Put": [Request({"key": LONG, "prev_kv": True}), unfinished_requests],
     "KV/Txn": [
-        Shape({"success": [{"request_range": BIG}] * 128}, "RESPONSE_TOO_LARGE"),
-        Shape({"success": [FLAG, *[{"request_range": BIG}] * 127]}, "RESULT_NOT_KEPT"),
-        Shape({"compare": [EXISTS] * 8, "success": [FLAG]}),
-        Shape({"success": [FLAG, *[{"request_txn": {"compare": [EXISTS] * 64}}] * 63]}, "INVALID_FIELD", as_json=False),
-        Shape(nested(2, 42, {"success": [{"request_delete_range": {"key": b"shop/none"}}] * 3})),
-        Shape(nested(3, 32, {"success": [{"request_range": {"key": b"shop/"}}] * 2}), "TOO_MANY_OPS"),
+        Request({"success": [{"request_range": BIG}] * 128}, "RESPONSE_TOO_LARGE"),
+        Request({"success": [FLAG, *[{"request_range": BIG}] * 127]}, "RESULT_NOT_KEPT"),
+        Request({"compare": [EXISTS] * 8, "success": [FLAG]}),
+        Request(
+            {"success": [FLAG, *[{"request_txn": {"compare": [EXISTS] * 64}}] * 63]}, "INVALID_FIELD", as_json=False
+        ),
+        Request(nested(2, 42, {"success": [{"request_delete_range": {"key": b"shop/none"}}] * 3})),
+        Request(nested(3, 32, {"success": [{"request_range": {"key": b"shop/"}}] * 2}), "TOO_MANY_OPS"),
     ],
     "Session/Stream": [
-        Shape({"requests": [{"id": number} for number in range(100_000)], "cancelled": range(300_000)}),
+        Request({"requests": [{"id": number} for number in range(100_000)], "cancelled": range(300_000)}),
         a_large_result_through_the_sdk,
         stored_results_stay_within_their_share,
     ],
     "Watch/Watch": [
-        Shape({"create_request": {"key": LONG, "start_revision": 1, "prev_kv": True}}),
+        Request({"create_request": {"key": LONG, "start_revision": 1, "prev_kv": True}}),
         many_watches_of_one_delete,
     ],
     "Lease/LeaseGrant": [padded(user="shop", TTL=9_000_000_000)],
     "Lease/LeaseKeepAlive": [padded(user="shop", ID=LEASE)],
-    "Lease/LeaseTimeToLive": [Shape({"ID": LEASE, "keys": True})],
+    "Lease/LeaseTimeToLive": [Request({"ID": LEASE, "keys": True})],
     "Lease/LeaseLeases": [padded(user="shop")],
     "Lock/Lock": [
-        Shape({"name": b"shop/many", "lease": LEASE, "fence": 1 << 40}, "LEASE_EXPIRED"),
-        Shape({"name": LONG}, "REQUEST_TOO_LARGE"),
+        Request({"name": b"shop/many", "lease": LEASE, "fence": 1 << 40}, "LEASE_EXPIRED"),
+        Request({"name": LONG}, "REQUEST_TOO_LARGE"),
     ],
-    "Lock/Unlock": [Shape({"key": LONG})],
-    "Election/Campaign": [Shape({"name": b"shop/e", "value": bytes(MIB // 2), "lease": LEASE})],
-    "Election/Proclaim": [Shape({"leader": {"key": LONG, "rev": 1}, "value": bytes(MIB // 2)}, "REQUEST_TOO_LARGE")],
-    "Election/Leader": [Shape({"name": b"shop/many"}), Shape({"name": b"shop/big"})],
-    "Election/Observe": [Shape({"name": b"shop/many"})],
-    "Election/Resign": [Shape({"leader": {"key": LONG[: MIB // 2], "rev": 1}})],
+    "Lock/Unlock": [Request({"key": LONG})],
+    "Election/Campaign": [Request({"name": b"shop/e", "value": bytes(MIB // 2), "lease": LEASE})],
+    "Election/Proclaim": [Request({"leader": {"key": LONG, "rev": 1}, "value": bytes(MIB // 2)}, "REQUEST_TOO_LARGE")],
+    "Election/Leader": [Request({"name": b"shop/many"}), Request({"name": b"shop/big"})],
+    "Election/Observe": [Request({"name": b"shop/many"})],
+    "Election/Resign": [Request({"leader": {"key": LONG[: MIB // 2], "rev": 1}})],
     "Samples/Follow": [
-        Shape({"subject": subject, "prefix": b"shop/", "limit": 100}) for subject in ("KEYS", "LOCKS", "LEASES")
+        Request({"subject": subject, "prefix": b"shop/", "limit": 100}) for subject in ("KEYS", "LOCKS", "LEASES")
     ],
     "Activity/Follow": [padded()],
     "Quota/QuotaSet": [
         as_root(prefix=b"shop/many/", max_keys=1 << 40),
         as_root("INVALID_FIELD", prefix=LONG, max_keys=1),
     ],
-    "Usage/Sizes": [Shape(MANY), Shape({**BIG, "folders_from": (1 << 32) - 1}), Shape({"key": LONG})],
+    "Usage/Sizes": [Request(MANY), Request({**BIG, "folders_from": (1 << 32) - 1}), Request({"key": LONG})],
     "Usage/Largest": [padded()],
     "Quota/QuotaList": [padded()],
     "Quota/QuotaDelete": [as_root("INVALID_FIELD", prefix=LONG)],
@@ -287,7 +325,7 @@ WORST: dict[str, list[Callable[[Site, str], None]]] = {
     "Cluster/MemberRemove": [padded("MEMBER_NOT_FOUND", ID=1)],
     "Cluster/MemberPromote": [padded("MEMBER_NOT_FOUND", ID=1)],
     "Cluster/MemberReplace": [padded("MEMBER_NOT_FOUND", ID=1)],
-    "Auth/Authenticate": [Shape({"name": NAME, "password": NAME[: MIB // 2]}, "AUTH_FAILED", user="")],
+    "Auth/Authenticate": [Request({"name": NAME, "password": NAME[: MIB // 2]}, "AUTH_FAILED", user="")],
     "Auth/AuthStatus": [padded()],
     "Auth/AuthEnable": [padded()],
     "Auth/AuthDisable": [padded("PERMISSION_DENIED", user="shop")],
@@ -304,12 +342,12 @@ WORST: dict[str, list[Callable[[Site, str], None]]] = {
     "Auth/RoleList": [padded()],
     "Auth/RoleRevokePermission": [as_root(role="long", key=LONG)],
     "Auth/RoleDelete": [as_root("ROLE_NOT_FOUND", role=NAME)],
-    "Health/Check": [Shape({"service": NAME}, "INVALID_ARGUMENT", user=""), long_queries],
-    "Health/Watch": [Shape({"service": NAME}, "INVALID_ARGUMENT", user="")],
-    "ServerReflection/ServerReflectionInfo": [Shape({"file_containing_symbol": NAME}, user="")],
-    "KV/DeleteRange": [Shape({**BIG, "prev_kv": True}, as_json=False)],
-    "Lease/LeaseRevoke": [Shape({"ID": LEASE}, as_json=False)],
-    "KV/Compact": [lambda site, name: site.root.compact(site.root.put("last", "").revision, physical=True)],
+    "Health/Check": [Request({"service": NAME}, "INVALID_ARGUMENT", user=""), long_queries],
+    "Health/Watch": [Request({"service": NAME}, "INVALID_ARGUMENT", user="")],
+    "ServerReflection/ServerReflectionInfo": [Request({"file_containing_symbol": NAME}, user="")],
+    "KV/DeleteRange": [Request({**BIG, "prev_kv": True}, as_json=False)],
+    "Lease/LeaseRevoke": [Request({"ID": LEASE}, as_json=False)],
+    "KV/Compact": [lambda target, name: target.root.compact(target.root.put("last", "").revision, physical=True)],
 }
 
 
@@ -319,7 +357,7 @@ def test_every_rpc_and_route_has_a_row() -> None:
 
 
 @contextlib.contextmanager
-def filled_site() -> Iterator[Site]:
+def filled_cluster() -> Iterator[FilledCluster]:
     limits = [
         "--max-response-bytes",
         str(64 * MIB),
@@ -342,18 +380,19 @@ def filled_site() -> Iterator[Site]:
                 client.auth.grant_role(name, name)
             client.auth.grant_permission("shop", "readwrite", "shop/", prefix=True)
             client.auth.enable()
-        address, options = cluster.endpoint("n1"), [("grpc.max_receive_message_length", -1)]
+        address = cluster.endpoint("n1")
+        options = [("grpc.max_receive_message_length", -1)]
         with (
             raftkv.Client(address, user="root", password="secret", timeout=120) as root,
             grpc.insecure_channel(address, options) as channel,
         ):
-            site = Site(cluster, root, channel, address, {})
+            target = FilledCluster(cluster, root, channel, address, {})
             for name in ("root", "shop"):
                 login = auth_pb2.AuthenticateRequest(name=name, password="secret").SerializeToString()
-                site.tokens[name] = auth_pb2.AuthenticateResponse.FromString(
-                    *site.call("Auth/Authenticate", login, user="")
+                target.tokens[name] = auth_pb2.AuthenticateResponse.FromString(
+                    *target.call("Auth/Authenticate", login, user="")
                 ).token
-            yield site
+            yield target
 
 
 @pytest.mark.integration
@@ -362,20 +401,22 @@ def filled_site() -> Iterator[Site]:
 @pytest.mark.alone
 def test_the_worst_requests_stop_no_node_and_cost_nobody_a_lock() -> None:
     with (
-        filled_site() as site,
-        raftkv.Client(site.cluster.endpoints, user="root", password="secret", timeout=60) as other,
+        filled_cluster() as target,
+        raftkv.Client(target.cluster.endpoints, user="root", password="secret", timeout=60) as other,
         other.lock("job", ttl=3) as lock,
     ):
         for name, shapes in WORST.items():
             for number, shape in enumerate(shapes):
                 try:
-                    shape(site, name)
+                    shape(target, name)
                     assert not lock.lost.is_set()
                 except Exception as error:
                     error.add_note(f"in shape {number} of {name}")
                     raise
+        # The table's LeaseRevoke has deleted the 20,000 keys.
         assert other.range("shop/many/", prefix=True, count_only=True).count == 0
         lock.release()
-        site.root.put("shop/big/0", bytes(1_000_000))
-        stored_results_stay_within_their_share(site, "Session/Stream", per_entry=100)  # must still stop no node
-        assert all(row.applied for row in site.cluster.status(timeout_s=30))
+        target.root.put("shop/big/0", bytes(1_000_000))
+        # With all writes in one entry the lock could be lost, but still no node may stop.
+        stored_results_stay_within_their_share(target, "Session/Stream", per_entry=100)
+        assert all(row.applied for row in target.cluster.status(timeout_s=30))
