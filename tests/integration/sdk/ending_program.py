@@ -1,4 +1,14 @@
-"""A program in which background tasks hold things until it ends. `test_endings.py` sets its variables."""
+"""A program in which background tasks hold things until it ends: ending_program.py ENDING.
+
+ENDING is a key of `ENDINGS`. `test_endings.py` sets these variables:
+
+    ENDPOINT, NAMESPACE, TRANSPORT   the settings of the clients; each holder has its own client and key prefix
+    HOLDERS                          the keys of `HOLDERS` that run, separated by commas
+    CLIENT                           "closed" puts each client into an `async with`, and "never closed" does not
+    CLEANUP                          with "writes", each cancelled holder writes the key "farewell" under its guard
+
+The clients, the cluster and the signals are real.
+"""
 
 import asyncio
 import contextlib
@@ -66,10 +76,12 @@ HOLDERS = {
     "shard": lambda client, work: in_background(sharded(client, work)),
     "awaited shard": lambda client, work: sharded(client, work).run(),
 }
+"""The things that a task can hold. Each function takes its thing with `TTL`, and calls `work` while it holds it."""
 tasks = []
 
 
 async def hold(kind, is_holding):
+    """Hold one kind of thing until this task is cancelled."""
     options = {"namespace": f"{os.environ['NAMESPACE']}{kind}/", "transport": os.environ["TRANSPORT"]}
     client = raftkv.AsyncClient(os.environ["ENDPOINT"], timeout=60, **options)
 
@@ -87,6 +99,7 @@ async def hold(kind, is_holding):
 
 
 async def start(create_task=asyncio.create_task):
+    """Start a task for each holder, and wait until all of them hold their things."""
     events = {kind: asyncio.Event() for kind in os.environ["HOLDERS"].split(",")}
     tasks.extend(create_task(hold(*each)) for each in events.items())
     for event in events.values():
@@ -94,6 +107,7 @@ async def start(create_task=asyncio.create_task):
 
 
 async def run_until(number):
+    """Start the holders, raise the signal `number`, and wait forever."""
     await start()
     asyncio.get_running_loop().call_later(0.01, signal.raise_signal, number)
     await asyncio.Event().wait()
@@ -115,14 +129,16 @@ def handler_cancels_all():
         await cancel(asyncio.all_tasks() - {asyncio.current_task()})
         loop.stop()
 
-    with contextlib.closing(asyncio.new_event_loop()) as loop:  # unlike `asyncio.run`, this waits for nothing else
+    # Unlike `asyncio.run`, this loop waits for nothing else.
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
         loop.add_signal_handler(signal.SIGTERM, lambda: tasks.append(loop.create_task(shut_down())))
         tasks.append(loop.create_task(run_until(signal.SIGTERM)))
         loop.run_forever()
 
 
 async def start_eagerly():
-    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))  # from Python 3.12
+    # Eager tasks exist from Python 3.12 on.
+    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
     await start()
 
 
@@ -150,7 +166,8 @@ def under_uvicorn(number):
         await send({"type": "lifespan.startup.complete"})
         asyncio.get_running_loop().call_later(0.2, signal.raise_signal, number)
         await receive()
-        if number == signal.SIGTERM:  # uvicorn dies of this signal right after the lifespan, and cancels no task
+        # uvicorn dies of this signal right after the lifespan, and cancels no task.
+        if number == signal.SIGTERM:
             await cancel(tasks)
         await send({"type": "lifespan.shutdown.complete"})
 
@@ -182,5 +199,6 @@ ENDINGS = {
 }
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job would ignore it
+    # A shell's background job would ignore SIGINT.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     ENDINGS[sys.argv[1]]()

@@ -39,6 +39,7 @@ def request_span():
 
 
 def blocking(cluster):
+    """Write eight times under a lock, and see each write once in a watch. The leader is killed halfway."""
     with raftkv.Client(cluster.endpoints, timeout=30) as client:
         prepare(client.loop_thread.loop)
         with client.watch("blocking") as watch, client.lock("lock", ttl=15) as lock:
@@ -54,6 +55,7 @@ def blocking(cluster):
 
 
 async def with_asyncio(cluster):
+    """Do the same as `blocking` with an async client, and kill a second leader."""
     prepare(asyncio.get_running_loop())
     if HOST == "sentry":
         from sentry_sdk.integrations.asyncio import enable_asyncio_integration
@@ -81,6 +83,7 @@ with LocalCluster(5) as cluster, request_span():
     random.seed(1)
     blocking(cluster)
     asyncio.run(with_asyncio(cluster))
-    if HOST in ("plain", "eager"):  # the agents may draw from it themselves
+    # The SDK must not draw from the application's seeded generator. The agents may draw from it themselves.
+    if HOST in ("plain", "eager"):
         assert random.random() == random.Random(1).random()
 print("the program has worked")

@@ -1,4 +1,8 @@
-"""Forty seconds in which nothing passes between a client and its cluster, and nobody says so."""
+"""For forty seconds, nothing passes between a client and its cluster of real nodes, and no connection is closed.
+
+The far client reaches each node through a proxy, a *hole*. `Conditions(is_cut=True)` makes a hole forward nothing. The
+near client connects directly, and keeps working.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +25,20 @@ pytestmark = [
 ]
 
 HOLE_S = 40.0
-SHORT_TTL_S = 20.0  # lost within the hole, with time to be seen at risk before
-LONG_TTL_S = 72.0  # at risk within the hole, and not lost by the end of it
-RECOVERY_S = 10.0  # generous: what is promised is a second, and measured by the benchmarks
+# A lock with this TTL is seen at risk and then lost during the silence.
+SHORT_TTL_S = 20.0
+# A lock with this TTL is at risk during the silence, but is not lost by its end.
+LONG_TTL_S = 72.0
+# This limit is generous. One second is promised, which the benchmarks measure.
+RECOVERY_S = 10.0
 
 
-class Near:
-    """Writes to the cluster all the time, over connections of its own."""
+class NearClient:
+    """Writes under w/ all the time, and records each write as (revision, key, value)."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
-        self.written: list[tuple[int, bytes, bytes]] = []  # revision, key, value
+        self.written: list[tuple[int, bytes, bytes]] = []
         self.stopped = False
 
     async def write(self) -> None:
@@ -44,8 +51,11 @@ class Near:
             await asyncio.sleep(0.1)
 
 
-class Far:
-    """What a client does behind the holes: it watches, writes, and holds locks."""
+class FarClient:
+    """The client behind the holes, which watches, writes and holds locks.
+
+    `seen` has the events of its watch, `done` its acknowledged puts by key, and `states` the states of each lock.
+    """
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
@@ -58,7 +68,7 @@ class Far:
         return bool(self.seen) and self.seen[-1][0] >= revision
 
     async def count(self, number: int) -> None:
-        """One put after the other, each of which has all the time it wants."""
+        """Put one key again and again without a timeout. Writer 0 has large values, which may be cut off midway."""
         key = f"c/{number}"
         while not self.stopped:
             await self.client.put(key, bytes(600_000 if number == 0 else 1), timeout=None)
@@ -92,7 +102,8 @@ async def test_a_watch_locks_and_writes_survive_forty_seconds_of_silence() -> No
         AsyncClient(cluster.endpoints, timeout=30) as near_client,
         AsyncClient([hole.address for hole in holes], timeout=HOLE_S + 60) as far_client,
     ):
-        near, far = Near(near_client), Far(far_client)
+        near = NearClient(near_client)
+        far = FarClient(far_client)
         await near_client.put("ready", "")
         async with far_client.watch("w/", prefix=True) as watch:
 
@@ -117,31 +128,39 @@ async def test_a_watch_locks_and_writes_survive_forty_seconds_of_silence() -> No
         assert versions == far.done, "a write was lost or done twice"
 
 
-async def one_node_is_gone(hole: Proxy, near: Near, far: Far) -> None:
-    """The one the watch is at: the watch and the writes go on at others, while it stays gone."""
+async def one_node_is_gone(hole: Proxy, near: NearClient, far: FarClient) -> None:
+    """Cut the hole that the watch uses, for good. The watch and the writes must go on through other nodes."""
     hole.link.set(Conditions(is_cut=True))
-    cut_at, done = near.written[-1][0], far.done.copy()
+    cut_at = near.written[-1][0]
+    done = far.done.copy()
     await eventually(lambda: near.written[-1][0] > cut_at, timeout_s=10)
     await eventually(lambda: far.has_seen(near.written[-1][0]))
     await eventually(lambda: all(far.done[key] > done[key] for key in done))
 
 
-async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
+async def all_nodes_are_gone(holes: list[Proxy], near: NearClient, far: FarClient) -> None:
+    """Cut all holes for `HOLE_S`. The short lock must be lost, and the long lock and the calls must recover."""
     ended = asyncio.Event()
-    short, long = far.client.lock("short", ttl=SHORT_TTL_S), far.client.lock("long", ttl=LONG_TTL_S)
+    short = far.client.lock("short", ttl=SHORT_TTL_S)
+    long = far.client.lock("long", ttl=LONG_TTL_S)
     holding = [asyncio.create_task(far.hold(short, "short", ended)), asyncio.create_task(far.hold(long, "long", ended))]
     await eventually(lambda: len(far.states) == 2)
-    guard, fence = short.guard(), short.fence
-    assert (short.state, long.state) == (LockState.HELD, LockState.HELD)
+    guard = short.guard()
+    fence = short.fence
+    assert short.state == LockState.HELD
+    assert long.state == LockState.HELD
 
     for hole in holes:
         hole.link.set(Conditions(is_cut=True))
     healing = asyncio.create_task(asyncio.sleep(HOLE_S))
     written = len(near.written)
-    await eventually(lambda: len(near.written) > written + 15)  # by then it has read what had passed before
-    seen, done = len(far.seen), far.done.copy()
+    # After 15 more writes, the far client has read everything that had passed before the cut.
+    await eventually(lambda: len(near.written) > written + 15)
+    seen = len(far.seen)
+    done = far.done.copy()
     hurried = asyncio.create_task(far.client.put("hurried", "", timeout=5))
 
+    # The near client gets the short lock when its lease has expired. The old holder must have given up before.
     async with near.client.lock("short", ttl=10) as heir:
         assert not short.held, "two hold one lock"
         assert heir.fence > fence
@@ -153,18 +172,20 @@ async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
         with pytest.raises((OutcomeUnknown, Unavailable)) as told:
             await hurried
         await healing
-        assert (len(far.seen), far.done) == (seen, done), "something passed"
+        assert len(far.seen) == seen, "something passed"
+        assert far.done == done, "something passed"
         assert far.states["long"] == [LockState.HELD, LockState.AT_RISK]
         healed_at = near.written[-1][0]
         holes[0].link.set(Conditions())
+        # The old connections of these holes stay silent, as behind a firewall that has forgotten them.
         for hole in holes[1:]:
-            hole.link = ProxiedLink()  # the old connections stay silent, as behind a firewall that has forgotten them
+            hole.link = ProxiedLink()
 
         await eventually(lambda: far.has_seen(healed_at), timeout_s=RECOVERY_S)
         await eventually(lambda: all(far.done[key] > done[key] for key in done), timeout_s=RECOVERY_S)
         with pytest.raises(LockLost):
             await far.client.put("guarded", "", guards=[guard])
-    # A renewal that was sent into the hole is given up after a sixth of the time, and sent again elsewhere.
+    # A renewal that was sent into the hole is given up after a sixth of the TTL, and is sent again elsewhere.
     await eventually(lambda: long.state is LockState.HELD, timeout_s=LONG_TTL_S / 6 + RECOVERY_S)
     await eventually(
         lambda: far.states["long"] == [LockState.HELD, LockState.AT_RISK, LockState.HELD], timeout_s=RECOVERY_S
@@ -177,7 +198,10 @@ async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
 
 
 async def check_what_was_told(client: AsyncClient, told: RaftkvError) -> None:
-    """Of the put whose time ran out: what is said not to be done is not."""
+    """Assert that the timed-out put was applied at most once, and only if its error allowed that.
+
+    The put with the guard of the lost lock must not have been applied.
+    """
     item = await client.get("hurried")
     assert item is None or isinstance(told, OutcomeUnknown)
     assert item is None or item.version == 1

@@ -1,4 +1,9 @@
-"""The blocking API never calls a user's function, codec or validator in the thread that all clients share."""
+"""The blocking API never calls a user's function, codec or validator in the thread that all clients share.
+
+A blocking client runs its I/O in that *loop thread*, and any blocking call that is made there raises. The client is
+connected to real nodes, and has a key prefix for each test. `update(key, function)` calls the function with the old
+item, writes the result if the key is unchanged, and otherwise repeats. Updates of one key by one client take turns.
+"""
 
 import gc
 import json
@@ -25,11 +30,14 @@ def client(raftkv_client):
 
 
 def test_update_calls_its_function_in_the_callers_thread(client):
+    """An SQLite connection raises if any thread but its creator uses it."""
     with closing(sqlite3.connect(":memory:")) as database:
         assert client.update("key", lambda _: database.execute("select 'row'").fetchone()[0]).text == "row"
 
 
 def test_update_lets_its_function_use_the_client(client):
+    """The function's first call creates the key, which forces a second call. Both calls also update another key."""
+
     def change(old):
         if old is None:
             client.put("key", "conflict")
@@ -39,6 +47,8 @@ def test_update_lets_its_function_use_the_client(client):
 
 
 def test_updates_of_one_client_take_turns(client):
+    """Without retries, two overlapping updates would fail with a conflict."""
+
     def increment(_):
         return client.update("key", lambda old: str(int(old.text) + 1 if old else 1), max_retries=0).text
 
@@ -58,7 +68,8 @@ def test_update_ends_its_turn_after_an_error(client, change, error):
     # The traceback keeps the update alive, so that only an explicit end of its turn helps.
     with pytest.raises(error) as raised:
         client.update("key", change)
-    assert (client.update("key", lambda _: "next").version, raised.type) == (1, error)
+    assert client.update("key", lambda _: "next").version == 1
+    assert raised.type == error
 
 
 def test_update_of_the_same_key_from_its_function_is_refused(client):
@@ -70,6 +81,7 @@ def test_update_of_the_same_key_from_its_function_is_refused(client):
 
 
 def test_event_log_calls_its_codec_in_the_callers_thread(client):
+    """The test uses every operation of an event log that encodes or decodes."""
     threads = set()
 
     class Codec:
@@ -92,12 +104,17 @@ def test_event_log_calls_its_codec_in_the_callers_thread(client):
         blocking.once(client, key="id", name="once")(lambda id: log.append_with(blocking.current_attempt(), 2))(1)
         assert next(events).data == 2
     assert [event.data for event in log.read()] == [1, 2]
+    # The snapshot has the sum 1 and replaces the initial 100. The later event adds 2.
     assert log.rebuild(add, 100, snapshots="sum").state == 3
     assert threads == {threading.current_thread()}
 
 
 @pytest.mark.parametrize("base", [object, Json])
 def test_event_logs_do_not_call_codecs_of_one_class_at_once(client, base):
+    """Instances of a codec may share something that is not thread-safe, for which the lock `compressor` stands.
+
+    Each of 16 logs gets its first event, whose version is 1.
+    """
     compressor = threading.Lock()
 
     class Codec(base):
@@ -131,7 +148,8 @@ def test_live_settings_validate_outside_the_loop_thread(client):
         settings.wait_for_revision(client.put_json("settings", {"limit": 1}).revision)
         assert settings.get().limit == 1
         settings.wait_for_revision(client.delete("settings").revision)
-        assert (settings.get().limit, settings.error) == (0, None)
+        assert settings.get().limit == 0
+        assert settings.error is None
 
 
 def test_caches_measure_values_outside_the_loop_thread(client):
@@ -149,6 +167,7 @@ def test_caches_measure_values_outside_the_loop_thread(client):
         cache.put("key", "buffered")
     with blocking.Cache(client, "cache", lambda _: b"loaded", size_of=size_of) as cache:
         assert cache.get("key") == b"loaded"
+    # Each of the four ways in which a value enters a cache has measured it, and never in the loop thread.
     assert measured == dict.fromkeys([b"read", b"watched", b"buffered", b"loaded"], False)
 
 
@@ -190,6 +209,7 @@ def test_caches_that_are_dropped_with_their_client_leave_no_thread(client):
 
 
 def test_key_cache_shows_changes_while_size_of_is_busy(client):
+    """`size_of` blocks for every new value. The cache returns those values anyway, and corrects its size later."""
     may_return = threading.Event()
 
     def size_of(value):
@@ -211,6 +231,8 @@ def test_key_cache_shows_changes_while_size_of_is_busy(client):
     ("validate", "text"), [(lambda _: next(iter(())), "StopIteration"), (lambda own: own.get(), "cannot wait for")]
 )
 def test_live_settings_report_a_validator_that_could_make_them_hang(client, validate, text):
+    """One validator raises `StopIteration`, which a future cannot carry. The other waits for its own settings."""
+
     @dataclass
     class Settings:
         def __post_init__(self):
@@ -221,6 +243,11 @@ def test_live_settings_report_a_validator_that_could_make_them_hang(client, vali
 
 
 def test_update_in_a_signal_handler_overtakes_the_update_that_it_has_interrupted(client, monkeypatch):
+    """A second update of the key runs in the same thread while the first has its turn, as in a signal handler.
+
+    The patch runs the second update after the first one's first step. It must not wait for its turn, and the first
+    update must then repeat its function with the new value.
+    """
     run = client.loop_thread.run
 
     def run_and_handle_signal(coroutine):

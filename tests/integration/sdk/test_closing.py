@@ -1,4 +1,4 @@
-"""`close(grace_s=...)` lets calls finish with both transports and both clients, on raftkv and on etcd."""
+"""`close(grace_s=...)` lets calls finish with both transports and both clients, on real raftkv nodes and on etcd."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ ENDLESS_S = 100_000
 async def test_calls_finish_while_a_watch_and_a_waiter_are_not_awaited(
     cluster_of_kind, kind, transport, raftkv_namespace
 ):
+    """The close waits for 20 puts and a get. It ends an idle watch and a wait for a lock, which might never finish."""
+
     async def has_waiter():
         return len(await holder.range("lock/", prefix=True)) == 2
 
@@ -56,6 +58,8 @@ async def test_a_snapshot_download_finishes(endpoints, transport):
 
 
 def test_a_blocking_update_finishes_while_another_thread_closes_the_client(endpoints, raftkv_namespace):
+    """The update's function returns only when the closing client rejects new calls. Its write must still succeed."""
+
     def is_rejecting_calls():
         try:
             client.get("key")

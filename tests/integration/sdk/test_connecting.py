@@ -1,4 +1,7 @@
-"""The SDK and the commands connect by the same rules: certificates, proxies, causes of failure, and new members."""
+"""The SDK and the commands connect by the same rules: certificates, proxies, causes of failure, and new members.
+
+The nodes are real processes. `Nodes` has a `client` and a `peer` address for each name, and nothing listens at `spare`.
+"""
 
 import asyncio
 import base64
@@ -23,8 +26,10 @@ pytestmark = pytest.mark.integration
 
 
 def issue(name, key, issuer_name, issuer_key, *, is_ca):
+    """Return a PEM certificate for 127.0.0.1 and the name cluster.test."""
     subject, issuer = (x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, each)]) for each in (name, issuer_name))
-    now, day = datetime.now(UTC), timedelta(days=1)
+    now = datetime.now(UTC)
+    day = timedelta(days=1)
     builder = x509.CertificateBuilder(
         issuer, subject, key.public_key(), x509.random_serial_number(), now - day, now + day
     )
@@ -36,7 +41,12 @@ def issue(name, key, issuer_name, issuer_key, *, is_ca):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    """An Ed25519 key in one file with its certificate. Clients know only the intermediate CA, below a comment."""
+    """One node that holds k=v and requires client certificates. Its own certificate files are unusual but valid.
+
+    It has an Ed25519 key in one file with its certificate, with CRLF line ends. `ca` has only the intermediate CA,
+    below a comment that is not ASCII. `users` is the CA of the clients, `user` is a certificate of it, and `tls` has
+    working settings.
+    """
     directory = tmp_path_factory.mktemp("tls")
     root, middle = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     leaf = ed25519.Ed25519PrivateKey.generate()
@@ -77,6 +87,7 @@ async def test_commands_and_the_supervisor_take_the_certificates_that_the_sdk_ta
     for words in (["get", "k"], ["status"], ["health"], ["lease", "keep-alive", "--once", f"{lease.id:x}"]):
         code, output = await run(*words, *flags, "--timeout=60")
         assert code == 0, output
+    # A local cluster's supervisor asks its nodes for their status with this probe.
     probe = Probe(node.client["n1"], node.tls)
     assert (await probe.status(60)).leader
     probe.close()
@@ -87,13 +98,15 @@ async def test_every_kind_of_call_names_why_it_cannot_connect(node):
 
     async def expect(cause, address, tls):
         async with raftkv.AsyncClient(address, tls=tls, timeout=0.3) as client:
-            (status,) = await client.cluster.status(timeout=60)  # waits until the first attempt has failed
+            # This call waits until the first attempt to connect has failed.
+            (status,) = await client.cluster.status(timeout=60)
             assert cause in status.error
             for call in (client.put("k", "v"), client.range("a", "z"), client.watch("k").__aenter__(), client.lease(5)):
                 with pytest.raises(raftkv.Unavailable, match=cause):
                     await call
 
     await asyncio.gather(
+        # The cases are a closed port, plain text to TLS, TLS to plain text, a wrong CA, and an expired client.
         expect("Connection refused", node.spare, None),
         expect("may require TLS", node.client["n1"], None),
         expect("not speak TLS", node.peer["n1"], node.tls),
@@ -103,6 +116,7 @@ async def test_every_kind_of_call_names_why_it_cannot_connect(node):
 
 
 def test_a_renewed_certificate_is_used_without_a_new_client(node, caplog):
+    """The client's expired certificate is replaced, and then its key. It keeps the old pair until both match."""
     files = node.users.issue("renewed", valid_for=timedelta(days=-1))
     with raftkv.Client(node.endpoints, tls=raftkv.TLS(ca=node.ca, cert=files.cert, key=files.key)) as client:
         with pytest.raises(raftkv.Unavailable):
@@ -114,7 +128,12 @@ def test_a_renewed_certificate_is_used_without_a_new_client(node, caplog):
 
 
 async def test_the_sdk_and_the_commands_go_through_the_same_proxy(node, monkeypatch):
-    requests, tunnels = [], set()
+    """The name cluster.test does not resolve, so only the test's HTTP proxy can lead to the node.
+
+    The proxy requires the login me:a/b, and forwards every tunnel to the node.
+    """
+    requests = []
+    tunnels = set()
 
     async def copy(reader, writer):
         try:
@@ -149,8 +168,14 @@ async def test_the_sdk_and_the_commands_go_through_the_same_proxy(node, monkeypa
 
 
 def test_clients_follow_the_members_as_far_as_they_were_told_to(tmp_path):
+    """Three clients are given only n1, which n2 then replaces as the only member.
+
+    With discover="all", a client adds n2 at once. By default, it adds n2 only when n1 is gone. With "none", it never
+    does.
+    """
     with Nodes(tmp_path, 1) as nodes:
-        old, new = nodes.client["n1"], nodes.client["n2"]
+        old = nodes.client["n1"]
+        new = nodes.client["n2"]
         nodes.start("n1")
         with (
             raftkv.Client(old, timeout=60) as default,
@@ -164,6 +189,7 @@ def test_clients_follow_the_members_as_far_as_they_were_told_to(tmp_path):
             until(lambda: eager.endpoints == (old, new))
             until(lambda: not any(member.is_learner for member in eager.cluster.members()))
             default.cluster.move_leader("n2")
+            # The default client has learned n2's address, but does not use it yet.
             until(lambda: new in default.async_client._context.pool.members._advertised)
             assert default.endpoints == (old,)
             eager.cluster.remove("n1")
@@ -176,13 +202,15 @@ def test_clients_follow_the_members_as_far_as_they_were_told_to(tmp_path):
 
 
 def test_a_client_does_not_follow_into_a_cluster_that_was_founded_again(tmp_path):
+    """The client is given n2, and learns the address of n1. Both die, and a new cluster starts at n1's address."""
     with Nodes(tmp_path, 1) as nodes:
         nodes.start("n1")
         nodes.start("n2", "--join", nodes.client["n1"])
         with raftkv.Client(nodes.client["n2"], timeout=60) as client:
             client.put("k", "v")
             until(lambda: nodes.client["n1"] in client.async_client._context.pool.members._advertised)
-            nodes.kill("n1"), nodes.kill("n2")
+            nodes.kill("n1")
+            nodes.kill("n2")
             shutil.rmtree(tmp_path / "n1")
             nodes.start("n1")
             with raftkv.Client(nodes.client["n1"], timeout=60) as other:

@@ -32,10 +32,13 @@ def network(tmp_path):
 
 
 def test_one_line_on_stderr_says_how_to_choose_either_server(network):
+    """The program uses port 2379, and warns once with two `export` commands. Each selects a server silently."""
+
     def run_program(color, first=":"):
         return network.run("sh", "-c", f'{first}; exec "$@"', "sh", sys.executable, "-W", "error", "-c", PROGRAM, color)
 
     def color_at(*flags):
+        """Read the key with the command line, which uses the local cluster unless the flags name another server."""
         return network.run("raftkv", "get", "color", "--raw", *flags).stdout
 
     unaware = run_program("red")

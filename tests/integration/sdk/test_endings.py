@@ -1,4 +1,10 @@
-"""A table of the ways in which an asyncio program ends, against the things that it may hold at that moment."""
+"""A table of the ways in which an asyncio program ends, against the things that it may hold at that moment.
+
+`ending_program.py` runs against real nodes. It starts a task for each of its `HOLDERS` (a lock, a lease, a leadership,
+a permit, a queue item, a background task and so on), all with a `TTL` of 600 s. Then it ends in one of the `ENDINGS`:
+its main function returns, a signal handler exits or cancels all tasks, Ctrl-C arrives, a task group fails, or uvicorn
+or pytest-asyncio stops. Its clients are either closed by an `async with` or never closed.
+"""
 
 import signal
 import subprocess
@@ -13,11 +19,18 @@ from tests.support.commands import environment
 pytestmark = pytest.mark.integration
 
 ROWS = [(ending, client) for ending in ENDINGS for client in ("closed", "never closed")]
-ROWS.remove(("uvicorn at SIGTERM", "never closed"))  # only `close` can make that process live until the release
+# uvicorn dies of SIGTERM at once, so only `close` can make that process live until the release.
+ROWS.remove(("uvicorn at SIGTERM", "never closed"))
 
 
 @pytest.fixture
 def check(raftkv_client, raftkv_namespace):
+    """A function that runs the program, and asserts that it ends silently and has released everything.
+
+    With `cleanup="writes"`, each holder's `finally` clause writes the key KIND/farewell under the guard of what it
+    holds. That write must succeed, so the release must come after it.
+    """
+
     def check(ending, client, holders, cleanup="writes", transport="auto"):
         variables = {
             "ENDPOINT": ",".join(raftkv_client.endpoints),
@@ -34,6 +47,7 @@ def check(raftkv_client, raftkv_namespace):
         assert not done.stderr, done.stderr
         assert done.returncode == (-signal.SIGTERM if ending == "uvicorn at SIGTERM" else 0), done.stdout
         items = raftkv_client.range("", prefix=True)
+        # No key may be left on a lease with the holders' TTL.
         assert not [each.key for each in items if each.lease and raftkv_client.lease_info(each.lease).granted_s == TTL]
         if cleanup == "writes":
             assert {each.key_text for each in items} >= {f"{kind}/farewell" for kind in holders}
@@ -80,6 +94,8 @@ asyncio.run(main())
 
 
 def test_live_settings_can_be_read_in_a_finally_clause(raftkv_client, raftkv_namespace):
+    """When `asyncio.run` cancels the worker, it can still read the empty settings and the missing key."""
     command = [sys.executable, "-c", READS_IN_FINALLY, ",".join(raftkv_client.endpoints), raftkv_namespace]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=100, check=False)
-    assert (done.stdout, done.stderr) == ("{} None\n", "")
+    assert done.stdout == "{} None\n"
+    assert done.stderr == ""

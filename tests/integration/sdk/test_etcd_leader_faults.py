@@ -1,4 +1,9 @@
-"""The SDK while etcd's leader is frozen or partitioned, as root and as a user who is not told which member leads."""
+"""The SDK while etcd's leader is frozen or partitioned, as root and as a user who is not told which member leads.
+
+etcd 3.5 shows its status only to root. The user app may use the keys under `PREFIX`. `url(cluster, user, via)` is a
+client's address with that user's login, by default app's, and `via` limits it to some members. `proxies.cut(name)`
+stops all traffic between one member and the others, but not that of clients.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,12 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 USERS = pytest.mark.parametrize("user", ["root", "app"])
-Network = tuple[AsyncLocalCluster, PeerProxies]
+ProxiedEtcd = tuple[AsyncLocalCluster, PeerProxies]
 
 
 @pytest.fixture
-async def network() -> AsyncIterator[Network]:
+async def network() -> AsyncIterator[ProxiedEtcd]:
+    """Three real members of etcd 3.5 with the users root and app, and the proxies between those members."""
     async with proxied_cluster("etcd-3.5", 3, arguments=QUICK_HASHES) as (cluster, proxies):
         async with AsyncClient(cluster.endpoints, timeout=30) as client:
             for name in ("root", "app"):
@@ -36,6 +42,7 @@ async def network() -> AsyncIterator[Network]:
                 await client.auth.grant_role(name, name)
             await client.auth.grant_permission("app", "readwrite", PREFIX, prefix=True)
             await client.auth.enable()
+        # The cluster's supervisor needs new probes, which log in as root.
         for name in cluster.names:
             cluster.probe(name).close()
         with user_added(cluster):
@@ -44,7 +51,7 @@ async def network() -> AsyncIterator[Network]:
 
 @contextlib.asynccontextmanager
 async def quiet_clients(cluster: AsyncLocalCluster, user: str, timeout_s: float) -> AsyncIterator[list[AsyncClient]]:
-    """Several, because the user's clients write to a random member."""
+    """Yield eight idle clients that know all members. There are several because app's write to a random member."""
     async with contextlib.AsyncExitStack() as stack:
         clients = [AsyncClient(url(cluster, user), namespace=PREFIX, timeout=timeout_s) for _ in range(8)]
         for client in clients:
@@ -55,7 +62,8 @@ async def quiet_clients(cluster: AsyncLocalCluster, user: str, timeout_s: float)
 
 
 @USERS
-async def test_locks_and_leases_outlast_a_frozen_leader(network: Network, user: str) -> None:
+async def test_locks_and_leases_outlast_a_frozen_leader(network: ProxiedEtcd, user: str) -> None:
+    """Right after the leader freezes, every client takes a lock and revokes a lease in time, and then a permit."""
     cluster, _ = network
 
     async def lock(client: AsyncClient) -> None:
@@ -78,13 +86,15 @@ async def test_locks_and_leases_outlast_a_frozen_leader(network: Network, user: 
 
 
 @USERS
-async def test_a_quiet_client_leaves_a_partitioned_leader(network: Network, user: str) -> None:
+async def test_a_quiet_client_leaves_a_partitioned_leader(network: ProxiedEtcd, user: str) -> None:
+    """A client of only the old leader gets NO_LEADER. Idle clients of all members write without an error."""
     cluster, proxies = network
     async with quiet_clients(cluster, user, timeout_s=30) as clients:
         old = await cluster.wait_leader(timeout_s=60)
         async with AsyncClient(url(cluster, user, via=cluster.endpoint(old)), namespace=PREFIX, retry=None) as stranded:
             await stranded.put("k", "", timeout=30)
-            await eventually(lambda: stranded._context.pool.view.is_etcd)  # without retries, only discovery tells
+            # A client without retries learns only from its discovery that the server is etcd.
+            await eventually(lambda: stranded._context.pool.view.is_etcd)
             proxies.cut(old)
             await cluster.wait_leader(timeout_s=60, other_than=old)
 
@@ -98,7 +108,8 @@ async def test_a_quiet_client_leaves_a_partitioned_leader(network: Network, user
         proxies.heal()
 
 
-async def test_a_quiet_watch_survives_a_compaction_and_a_reconnect(network: Network) -> None:
+async def test_a_quiet_watch_survives_a_compaction_and_a_reconnect(network: ProxiedEtcd) -> None:
+    """Progress reports move an idle watch past the compaction, so it can resume when its member dies."""
     cluster, _ = network
     async with (
         AsyncClient(url(cluster), namespace=PREFIX, timeout=30) as client,
@@ -119,10 +130,15 @@ async def test_a_quiet_watch_survives_a_compaction_and_a_reconnect(network: Netw
 
 @pytest.fixture(params=["etcd", "raftkv"])
 def endpoints(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> tuple[str, ...]:
+    """Three members of etcd or of raftkv, without authentication."""
     return cluster_of_kind(request.param).endpoints
 
 
 async def test_a_watch_that_was_away_raises_compacted(endpoints: tuple[str, ...], raftkv_namespace: str) -> None:
+    """The history is compacted while five watches are cut off. Each raises, whatever has happened to its keys.
+
+    The key "brief" is created and deleted in between, which no comparison of values could show.
+    """
     async with (
         AsyncClient(endpoints, namespace=raftkv_namespace, timeout=30) as other,
         Proxy.in_front_of(endpoints[:1]) as (way,),
@@ -142,8 +158,10 @@ async def test_a_watch_that_was_away_raises_compacted(endpoints: tuple[str, ...]
         await other.delete("brief")
         await other.compact((await other.put("later", "")).revision)
         async with AsyncClient(endpoints[0], timeout=30) as node:
-            await node.get("any")  # it has applied the compaction
-        way.link.set(Conditions(reset=1.0))  # the events that wait in the old connection are lost
+            # After this linearizable read, the node has applied the compaction.
+            await node.get("any")
+        # The events that wait in the old connection are lost.
+        way.link.set(Conditions(reset=1.0))
         way.link = ProxiedLink()
         for watch in missed:
             with pytest.raises(Compacted):
@@ -153,6 +171,7 @@ async def test_a_watch_that_was_away_raises_compacted(endpoints: tuple[str, ...]
 @pytest.mark.parametrize("transport", ["auto", "grpcio"])
 @pytest.mark.parametrize("fault", ["frozen", "cut off"])
 async def test_a_login_leaves_a_member_that_fails_after_the_handshake(network, fault, transport, monkeypatch):
+    """The client is connected to both followers. The one that it would log in at fails, and it must use the other."""
     # On a busy machine, one slow probe would make the client wait, as it does for an etcd that is hashing passwords.
     # tests/unit/client/test_timing.py checks that rule.
     monkeypatch.setattr(timing, "BUSY_PROBE_S", math.inf)
@@ -161,10 +180,12 @@ async def test_a_login_leaves_a_member_that_fails_after_the_handshake(network, f
     followers = {cluster.endpoint(name): name for name in cluster.names if name != leader}
     async with AsyncClient(url(cluster, via=",".join(followers)), transport=transport) as client:
         pool = client._context.pool
+        # This state means that the member has answered, but has no health service for the client.
         await eventually(lambda: all(each.health is Health.SERVICE_UNKNOWN for each in pool.endpoints))
         sick = followers[pool.view.pick(RoutingPurpose.STALE_READ).address]
         if fault == "frozen":
             await cluster.pause(sick)
         else:
             proxies.cut(sick)
-        await client.connect(timeout=6.5)  # etcd itself gives up a login after 7 s
+        # etcd itself gives up a login only after 7 s.
+        await client.connect(timeout=6.5)

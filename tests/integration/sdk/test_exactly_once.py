@@ -1,6 +1,12 @@
-"""Exactly once, end to end: what the SDK and the sessions of the state promise, while real nodes are killed.
+"""The SDK and the cluster's sessions apply each write exactly once, while real nodes are killed (X1 to X3, K3).
 
-Invariants X1 to X3, K3.
+`Writers` repeat puts, deletes, transactions and updates under x/. They count the acknowledged puts of each key in
+`counts`, and keep the revision of each (key, value) in `revisions`. Each transaction also creates a new key under
+x/mark/, each put under x/delete/ is followed by a delete, and the updates count upwards in their values.
+
+Tasks loop on `pace.next_turn()`, and the methods of `Pace` wait until each has made progress. `history` returns all
+changes under a prefix. `Talk` is a raw session stream, whose `put` takes a key, a session and a sequence number.
+`revision_of` asserts that such a put has succeeded.
 """
 
 from __future__ import annotations
@@ -61,7 +67,7 @@ async def test_every_write_is_done_exactly_once_while_nodes_die() -> None:
             assert stats.outcomes_unknown == stats.failures == 0, "nothing ended but by success"
             assert stats.retries > 20, "nothing had to be repeated: the disturbances missed"
             events = await history(client, "x")
-    # X1: as many changes as there were acknowledged writes, of each key.
+    # Each key has as many changes as there were acknowledged writes (X1).
     puts = Counter(event.key.decode() for event in events if event.kind == "put")
     deletes = Counter(event.key.decode() for event in events if event.kind == "delete")
     marks = {key: puts.pop(key) for key in list(puts) if key.startswith("x/mark/")}
@@ -69,9 +75,10 @@ async def test_every_write_is_done_exactly_once_while_nodes_die() -> None:
     assert puts == writers.counts
     assert all(deletes[key] == puts[key] for key in puts if key.startswith("x/delete/"))
     assert min(writers.counts.values()) > 5
-    # X2: a repeated call was answered with the revision in which it was done.
+    # A repeated call was answered with the revision at which it was applied (X2).
     done_in = {(event.key, event.value): event.revision for event in events if event.kind == "put"}
     assert {pair: done_in.get(pair) for pair in writers.revisions} == writers.revisions
+    # No increment was lost or doubled.
     last = {event.key: event.value for event in events if event.kind == "put"}
     for key, count in writers.counts.items():
         if key.startswith(("x/update/", "x/shared")):
@@ -82,7 +89,7 @@ async def test_every_write_is_done_exactly_once_while_nodes_die() -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.failover
 async def test_large_writes_are_done_exactly_once_while_nodes_die() -> None:
-    """Almost as large as a node takes, so that a kill finds most of them half sent or half replicated."""
+    """The values are almost as large as a node allows, so a kill finds most of them half sent or half replicated."""
     value = bytes(1_400_000)
     done: Counter[str] = Counter()
     revisions: list[int] = []
@@ -99,15 +106,19 @@ async def test_large_writes_are_done_exactly_once_while_nodes_die() -> None:
             for number in range(3):
                 group.create_task(write(f"large/{number}", len(value)))
                 group.create_task(write(f"small/{number}", 10))
-            for target in (*cluster.names, "leader"):  # whomever the client asks is among them
+            # Each node dies once, so the one that the client uses is among them.
+            for target in (*cluster.names, "leader"):
                 await pace.kill_and_restart(cluster, target)
             pace.stop()
         with pytest.raises(RequestTooLarge):
             await client.put("large/0", bytes(1_600_000))
-        with pytest.raises(RequestTooLarge):  # so large that gRPC itself refuses it
+        # This value is so large that gRPC itself refuses it.
+        with pytest.raises(RequestTooLarge):
             await client.put("large/0", bytes(8_000_000))
         stats = client.stats()
-        assert (stats.outcomes_unknown, stats.failures) == (0, 2)
+        assert stats.outcomes_unknown == 0
+        # The only failures are the two oversized puts.
+        assert stats.failures == 2
         assert stats.retries > 0, "nothing had to be repeated: the kills missed"
         versions = {key: item.version for key in done if (item := await client.get(key)) is not None}
     assert versions == done
@@ -118,7 +129,10 @@ async def test_large_writes_are_done_exactly_once_while_nodes_die() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_what_failed_for_certain_was_never_done() -> None:
-    """K3, X3: with short time-outs in a cluster that loses leaders, each error says truly what is known."""
+    """Writes with short timeouts meet failing leaders, and each writes a new key (K3, X3).
+
+    The key must exist once after a success, never after `Unavailable`, and at most once after `OutcomeUnknown`.
+    """
     told: dict[str, str] = {}
     async with AsyncLocalCluster(5) as cluster:
         pace = Pace(rest_s=0.005)
@@ -145,7 +159,8 @@ async def test_what_failed_for_certain_was_never_done() -> None:
                 await disturb(cluster, pace)
                 await eventually(lambda: Counter(told.values())["done"] > 100)
                 pace.stop()
-            await asyncio.sleep(1)  # what is on its way arrives
+            # Writes that are still on their way arrive during this pause.
+            await asyncio.sleep(1)
             versions = {item.key.decode(): item.version async for item in patient.scan("k/")}
     kinds = Counter(told.values())
     assert kinds["not done"] > 10
@@ -161,6 +176,10 @@ async def test_what_failed_for_certain_was_never_done() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_sessions_survive_snapshots_and_restarts_of_all_nodes() -> None:
+    """32 puts of one session are repeated on every node, and get their first revisions without being applied again.
+
+    One node knows the session only from a snapshot.
+    """
     arguments = ("--snapshot-entries", "20", "--snapshot-catchup-entries", "5")
     async with AsyncLocalCluster(3, arguments=arguments) as cluster:
         leader = await cluster.wait_leader()
@@ -170,11 +189,13 @@ async def test_sessions_survive_snapshots_and_restarts_of_all_nodes() -> None:
         await cluster.kill(late)
         first = [revision_of(await talk.put("once", session, seq)) for seq in range(1, 33)]
         assert first == sorted(set(first))
-        for number in range(100):  # of no session, so that the log is cut behind the calls above
+        # These writes have no session. They make the nodes compact their logs beyond the session's puts.
+        for number in range(100):
             assert revision_of(await talk.put(f"other/{number % 9}", 0, 0))
         await talk.close()
         survivors = [name for name in cluster.names if name != late]
-        await cluster.restart(",".join(survivors))  # their caches of recent entries would still have them
+        # A restart empties the caches of recent entries, from which the follower could still catch up.
+        await cluster.restart(",".join(survivors))
         await cluster.wait_leader()
         await cluster.restart(late)
         await eventually(lambda: installed_a_snapshot(cluster, late))
@@ -208,7 +229,8 @@ async def test_what_an_ended_session_sends_is_never_executed() -> None:
         for talk in talks:
             for seq in (1, 2):
                 refused = await talk.put("x", session, seq)
-                assert (refused.error.reason, refused.error.executed) == ("SESSION_EXPIRED", "no")
+                assert refused.error.reason == "SESSION_EXPIRED"
+                assert refused.error.executed == "no"
         await cluster.kill("all")
         await cluster.restart("all")
         again = Talk(cluster.endpoints[2])
@@ -222,6 +244,7 @@ async def test_what_an_ended_session_sends_is_never_executed() -> None:
 
 
 async def test_the_sdk_goes_on_under_a_new_session_where_nothing_was_sent() -> None:
+    """Three times, another caller closes the idle client's session. Its next put succeeds, and is applied once."""
     async with AsyncLocalCluster(1) as cluster, AsyncClient(cluster.endpoints, timeout=20) as client:
         await client.put("a", "1")
         sessions = client._context.pool.shared(Pipeline)._sessions
@@ -233,11 +256,12 @@ async def test_the_sdk_goes_on_under_a_new_session_where_nothing_was_sent() -> N
         await talk.close()
         item = await client.get("a")
         assert item is not None
-        assert (item.text, item.version) == ("2", 4)
+        assert item.text == "2"
+        assert item.version == 4
 
 
 async def test_a_client_that_was_closed_says_that_it_does_not_know() -> None:
-    """A write under way when the client is closed may be done or not: the error is not one that says neither."""
+    """A write that is in flight when the client closes may still be applied, and its error says so."""
     async with AsyncLocalCluster(1) as cluster:
         client = AsyncClient(cluster.endpoints, timeout=20)
         await client.put("a", "1")

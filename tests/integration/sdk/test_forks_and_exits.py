@@ -12,16 +12,25 @@ pytestmark = [pytest.mark.integration, pytest.mark.real_starts]
 
 @pytest.fixture
 def run(raftkv_cluster, raftkv_namespace):
+    """A function that runs a program against real nodes, asserts that it ends silently, and returns its stdout.
+
+    The program gets `sys`, and a `URL` with a key prefix for this test.
+    """
+
     def run(program, *arguments):
         url = f"raftkv://{','.join(raftkv_cluster.endpoints)}/{raftkv_namespace}?timeout=30"
         command = [sys.executable, "-c", f"import sys\nURL = {url!r}\n{program}", *arguments]
         done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=100, check=False)
-        assert (done.returncode, done.stderr) == (0, ""), done.stderr
+        assert done.returncode == 0, done.stderr
+        assert done.stderr == "", done.stderr
         return done.stdout
 
     return run
 
 
+# This program holds a lock, a permit, a rate limit and a barrier. Six daemon threads wait for these and for an empty
+# queue, and print the class of their error. The program ends once seven keys have a lease, which shows that the waiters
+# have joined. Its argument makes it call `close` first ("close"), or leave the errors uncaught ("uncaught").
 WAITERS = """
 import atexit, os, threading
 threads = []
@@ -62,9 +71,12 @@ def test_waiting_daemon_threads_end_silently_at_the_exit(run):
 @pytest.mark.parametrize("ending", ["close", "exit"])
 def test_a_waiting_thread_can_catch_the_error(run, ending):
     errors = run(WAITERS, ending).split()
-    assert (len(errors), set(errors)) == (6, {"Closed", "LockLost"})  # a waiter that has a lease loses it first
+    assert len(errors) == 6
+    # A waiter that has a lease loses that first, and so gets `LockLost`.
+    assert set(errors) == {"Closed", "LockLost"}
 
 
+# `late` is registered before raftkv is imported, so it runs after raftkv's own exit function has shut the client down.
 OLDER_EXIT_FUNCTION = """
 import atexit
 
@@ -88,9 +100,11 @@ held = client.lock("held").acquire()
 
 
 def test_an_older_exit_function_can_use_the_objects_that_a_client_has_returned(run):
+    """The exit has ended the connection and the held lock. A call reconnects, and unused objects still work."""
     assert run(OLDER_EXIT_FUNCTION).splitlines() == ["LOST False", "CONNECTED CONNECTED 1", "watched"]
 
 
+# The generator stays suspended inside its lock until `asyncio.run` closes it.
 GENERATOR = """
 import asyncio, raftkv
 
@@ -119,9 +133,11 @@ asyncio.run(main())
 @pytest.mark.parametrize("transport", ["auto", "grpcio"])
 def test_a_suspended_generator_releases_its_lock_at_the_end_of_the_loop(run, raftkv_client, transport):
     run(GENERATOR, transport)
+    # The guarded write has succeeded, and the lock's key is gone.
     assert [item.key for item in raftkv_client.range("", prefix=True)] == [b"farewell"]
 
 
+# This program prints each module that a thread other than the main one imports.
 IMPORTS = """
 import contextlib, threading, raftkv
 from raftkv.recipes import blocking
@@ -140,6 +156,7 @@ with raftkv.Client(URL, tls=raftkv.TLS(), timeout=0.3) as client, contextlib.sup
 
 
 def test_the_clients_thread_imports_nothing_that_a_fork_could_interrupt(run):
+    """A child that is forked during another thread's import would inherit that import's lock, and could hang."""
     assert run(IMPORTS) == ""
 
 
@@ -163,6 +180,7 @@ print(seen[0], os.environ.get("GRPC_ENABLE_FORK_SUPPORT"), codes)
 
 
 def test_grpcio_creates_its_first_channel_without_fork_handlers(run):
+    """GRPC_ENABLE_FORK_SUPPORT is "0" at that moment and unset afterwards, and 30 forked children exit with 0."""
     assert run(FORKS) == "0 None {0}\n"
 
 
@@ -182,5 +200,9 @@ except raftkv.ConfigError as error:
 
 @pytest.mark.parametrize("what", ["client", "cluster"])
 def test_an_asyncio_that_was_imported_twice_is_refused_where_it_is_broken(run, what):
+    """The program unloads asyncio, as ddtrace does. Before Python 3.12 that breaks it, and the error names a remedy.
+
+    Later versions work, and print None.
+    """
     expected = "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE=0" if sys.version_info < (3, 12) else "None"
     assert expected in run(REIMPORT, what)

@@ -1,4 +1,7 @@
-"""The blocking client under the monkey patching of gevent and eventlet, as in gunicorn's and Celery's green workers."""
+"""The blocking client under the monkey patching of gevent and eventlet, as in gunicorn's and Celery's green workers.
+
+Each test runs a program in a process of its own against real nodes, with one of `PATCHES` as its first line.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ pytestmark = pytest.mark.integration
 
 PATCHES = {
     "gevent": "from gevent import monkey, spawn; monkey.patch_all()",
-    # Its resolver imports httpx2, if that is installed, which the patching then complains of.
+    # eventlet's resolver imports httpx2 if that is installed, and the patching then complains.
     "eventlet": "import os; os.environ['EVENTLET_NO_GREENDNS'] = 'yes'\n"
     "from eventlet import monkey_patch, spawn; monkey_patch()",
 }
@@ -48,7 +51,8 @@ def test_a_call_that_waits_lets_other_greenlets_run(raftkv_cluster, library):
     program = PATCHES[library] + PROGRAM
     command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints), library]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stdout.split()) == (0, ["yes", "release", "guarded"]), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == ["yes", "release", "guarded"], done.stderr
     assert "Traceback" not in done.stderr
 
 
@@ -71,10 +75,15 @@ with raftkv.Client(sys.argv[1], timeout=30) as client:
 
 @pytest.mark.parametrize("library", PATCHES)
 def test_a_claim_in_asyncio_starts_no_second_loop_in_its_thread(raftkv_cluster, library):
+    """Under the patches, the loop of a blocking client is a greenlet in the thread that `asyncio.run` also uses.
+
+    So an async claim must not start that loop, and a blocking client must still work afterwards.
+    """
     program = PATCHES[library] + ASYNC_THEN_BLOCKING
     command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints), library]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stdout.split()) == (0, ["item", "None"]), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == ["item", "None"], done.stderr
     assert "Traceback" not in done.stderr
 
 
@@ -104,9 +113,11 @@ with raftkv.Client(sys.argv[1], timeout=30) as client:
 
 
 def test_a_forked_child_leaves_the_parents_calls_alone(raftkv_cluster):
+    """A fork copies a greenlet that waits for a lock. The child's copy gets `Closed`, and the parent's the lock."""
     command = [sys.executable, "-c", PATCHES["gevent"] + FORKING_DURING_A_CALL, ",".join(raftkv_cluster.endpoints)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stdout.split()) == (0, ["closed", "held"]), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == ["closed", "held"], done.stderr
     assert "Traceback" not in done.stderr
 
 
@@ -141,7 +152,9 @@ with raftkv.Client(sys.argv[1], timeout=30) as client:
 
 
 def test_a_codec_serves_greenlets_and_the_threads_of_gevents_pool(raftkv_cluster):
+    """In each of 8 rounds, 6 real threads and 6 greenlets append through one slow codec, which makes 96 events."""
     program = PATCHES["gevent"] + CODEC_IN_GREENLETS_AND_THREADS
     command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stdout) == (0, "96\n"), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout == "96\n", done.stderr

@@ -1,4 +1,8 @@
-"""A former holder changes nothing where `guards` would be dropped: behind etcd's proxy, and after a move to etcd."""
+"""A former holder changes nothing where `guards` would be dropped: behind etcd's proxy, and after a move to etcd.
+
+`guards` is a field that only raftkv has. etcd ignores it, and `etcd grpc-proxy` may drop it on the way to a raftkv
+node. `ask_raftkv` and `call_raftkv` run a command, and return its exit code, stdout and stderr.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +40,13 @@ WRITES = {
         client.txn(guards=guards).when(Key("balance").value == "").otherwise(Delete("balance")).commit()
     ),
 }
+"""Every kind of guarded write to the key `balance`. Each returns a result, except that one returns the old value."""
 
 
 @contextlib.contextmanager
 def serving(address: str, *command: object) -> Iterator[None]:
+    """Run a server during the block, and wait until it listens at `address`."""
+
     def is_listening() -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", int(address.rpartition(":")[2]))) == 0
@@ -54,12 +61,14 @@ def serving(address: str, *command: object) -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[str]:
+    """The address of one real raftkv node."""
     with LocalCluster(1) as cluster:
         yield cluster.endpoints[0]
 
 
 @pytest.fixture(scope="module")
 def proxy(node: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The address of a real `etcd grpc-proxy` in front of `node`."""
     address = f"127.0.0.1:{own_port()}"
     flags = [f"--endpoints={node}", f"--listen-addr={address}", f"--advertise-client-url={address}"]
     flags.append(f"--data-dir={tmp_path_factory.mktemp('proxy')}")
@@ -68,6 +77,7 @@ def proxy(node: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def stale_guard(client: Client) -> Guard:
+    """Take a lock, release it, and return its guard."""
     with client.lock("account") as lock:
         return lock.guard()
 
@@ -83,9 +93,11 @@ def test_behind_the_proxy_only_the_holder_writes(proxy: str, write, retry) -> No
             with pytest.raises(LockLost):
                 write(client, [stale])
             assert client.get("balance").mod_revision == revision
+            # With the current guard, the same write changes or deletes the key.
             result = write(client, [lock.guard()])
             assert result == "right" or result.revision > revision
             assert getattr(client.get("balance"), "text", None) != "right"
+        # The token 0 would match a key that does not exist.
         with pytest.raises(InvalidRequest, match="token"):
             write(client, [Guard(stale.key, 0)])
 
@@ -93,7 +105,8 @@ def test_behind_the_proxy_only_the_holder_writes(proxy: str, write, retry) -> No
 @pytest.mark.full
 @pytest.mark.parametrize("place", ["put", "delete", "transaction", "put in a transaction"])
 async def test_behind_the_proxy_a_nested_guard_is_refused(proxy: str, place: str) -> None:
-    write, guards = {"key": b"balance"}, {"guards": [{"key": b"account/1", "token": 1}]}
+    write = {"key": b"balance"}
+    guards = {"guards": [{"key": b"account/1", "token": 1}]}
     op = {
         "put": {"request_put": write | guards},
         "delete": {"request_delete_range": write | guards},
@@ -109,6 +122,10 @@ async def test_behind_the_proxy_a_nested_guard_is_refused(proxy: str, place: str
 
 @pytest.mark.full
 async def test_a_lock_that_moves_to_the_proxy_keeps_its_key_on_the_lease_that_it_renews(node: str, proxy: str) -> None:
+    """The direct connection breaks after the lock's key was created, so the client repeats its request at the proxy.
+
+    The release revokes the lease that the client renews. If the key had another lease, it would remain.
+    """
     async with (
         Proxy.in_front_of([node]) as (direct,),
         AsyncClient([direct.address, proxy], timeout=30) as client,
@@ -119,9 +136,11 @@ async def test_a_lock_that_moves_to_the_proxy_keeps_its_key_on_the_lease_that_it
         await client.put("ready", "")
         async with other.watch("moving/", prefix=True) as watch:
             direct.link.set(Conditions(delay_s=0.05))
-            acquiring = asyncio.ensure_future((lock := client.lock("moving", ttl=60)).acquire())
+            lock = client.lock("moving", ttl=60)
+            acquiring = asyncio.ensure_future(lock.acquire())
             await anext(aiter(watch))
-            direct.link.set(Conditions(reset=1.0))  # the lease and the key exist, but the responses are lost
+            # The lease and the key now exist, but the delayed responses are lost.
+            direct.link.set(Conditions(reset=1.0))
         await acquiring
         await lock.release()
         assert not await other.range("moving/", prefix=True)
@@ -130,7 +149,9 @@ async def test_a_lock_that_moves_to_the_proxy_keeps_its_key_on_the_lease_that_it
 @pytest.mark.full
 def test_behind_the_proxy_recipes_work_as_on_etcd(proxy: str) -> None:
     with Client(proxy, timeout=30) as client:
-        stale, counter, log = [stale_guard(client)], Counter(client, "counter"), EventLog(client, "log")
+        stale = [stale_guard(client)]
+        counter = Counter(client, "counter")
+        log = EventLog(client, "log")
         assert not client.is_raftkv, "there are no sessions, so the recipes must guard against late copies"
         with pytest.raises(LockLost):
             counter.add(5, guards=stale)
@@ -147,6 +168,7 @@ def test_behind_the_proxy_recipes_work_as_on_etcd(proxy: str) -> None:
         def answer(request: str, text: str) -> str:
             return text
 
+        # The second call with the same ID returns the stored result of the first.
         assert [answer("id", text) for text in "ab"] == ["a", "a"]
 
 
@@ -154,12 +176,15 @@ def test_behind_the_proxy_recipes_work_as_on_etcd(proxy: str) -> None:
 def test_behind_the_proxy_commands_refuse_a_former_holder(proxy: str) -> None:
     with Client(proxy, timeout=30) as client:
         stale = stale_guard(client)
-        revision, flag = client.put("balance", "right").revision, f"--guard={stale.key.decode()}:{stale.token}"
+        revision = client.put("balance", "right").revision
+        flag = f"--guard={stale.key.decode()}:{stale.token}"
         for words in (("put", "balance", "stale"), ("del", "balance")):
             code, _, error = ask_raftkv(proxy, *words, flag)
-            assert (code, "lock lost" in error) == (1, True), error
+            assert code == 1, error
+            assert "lock lost" in error, error
         code, _, error = call_raftkv("txn", flag, stdin=b"\nput balance stale\n\n\n", RAFTKV_ENDPOINTS=proxy)
-        assert (code, b"lock lost" in error) == (1, True), error
+        assert code == 1, error
+        assert b"lock lost" in error, error
         assert client.get("balance").mod_revision == revision
 
 
@@ -182,4 +207,5 @@ def test_a_former_holder_writes_nothing_after_its_address_has_gone_to_etcd(tmp_p
             with pytest.raises(RaftkvError):
                 write(client, stale)
         with Client(address, timeout=30) as direct:
+            # An empty etcd is at revision 1, so no write has come before this one.
             assert direct.put("first", "").revision == 2

@@ -1,4 +1,12 @@
-"""The SDK is a guest: five nodes, a lock, a watch and killed leaders, under what applications really load."""
+"""The SDK works under what applications really load: eager tasks, and the agents of ddtrace, OpenTelemetry and Sentry.
+
+`hosted.py` starts five real nodes. With a blocking and then an async client, it writes under a lock and watches those
+writes while a leader is killed. It prints "the program has worked" only if all its assertions hold. Without an agent,
+it also asserts that the SDK has drawn nothing from the seeded module `random`.
+
+`mock_collector.py` runs a command with the agents' variables pointing at a fake collector. It prints its line if the
+program's span or message has arrived there, which shows that the agent was active. `ISOLATED` leaves only loopback.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +27,10 @@ LAUNCHERS = {"ddtrace": [AGENTS / "ddtrace-run"], "opentelemetry": [AGENTS / "op
 
 
 def lines_of(*command):
+    """Run a command, assert that it succeeds without a traceback, and return the lines of its stdout."""
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=250, check=False)
-    assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Traceback" not in done.stderr, done.stdout + done.stderr
     return done.stdout.splitlines()
 
 

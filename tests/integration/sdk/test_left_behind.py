@@ -1,4 +1,7 @@
-"""A program that ends before it could release its lock says so, without a logging setup."""
+"""A program that ends before it could release its lock says so, without a logging setup.
+
+Each program takes a lock that has the program's name. `freeze` stops the only node, so that no release can succeed.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +63,10 @@ def node():
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_only_a_lock_that_stays_is_reported(node, name):
+    """Three programs end in different ways while the node is frozen, and print one line about their lock.
+
+    "not-taken" never gets its lock, and "in-time" thaws the node so that its release finishes. Both stay silent.
+    """
     command = [sys.executable, "-c", PRELUDE + PROGRAMS[name], node.endpoints[0], str(node.process("n1").pid)]
     try:
         done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=100, check=False)
@@ -70,5 +77,6 @@ def test_only_a_lock_that_stays_is_reported(node, name):
         assert done.stderr == ""
     else:
         [line] = done.stderr.splitlines()
+        # A lock's key is NAME/LEASE, and the SDK's lease IDs for locks begin with 7ca.
         assert f"the release of {name}/7ca" in line
         assert line.endswith("for up to 600 s")

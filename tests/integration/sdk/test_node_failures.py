@@ -1,4 +1,9 @@
-"""The SDK against real nodes: what its callers see while nodes are killed, frozen, stopped and restarted."""
+"""The SDK against real nodes: what its callers see while nodes are killed, frozen, stopped and restarted.
+
+`raftkv_cluster` is three nodes that the tests share, and the clients have a key prefix for each test. Tasks loop on
+`pace.next_turn()`. `pace.wait_turns()` waits until each task has finished further calls, and `pace.slowly()` makes the
+tasks rest between calls. `pace.kill_and_restart` kills nodes one at a time, and waits for progress at each step.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +38,9 @@ pytestmark = pytest.mark.integration
 
 @contextlib.asynccontextmanager
 async def busy(client: AsyncClient) -> AsyncIterator[Pace]:
-    """Steady writers and readers. Any error of theirs fails the test, and so does the loss of a write."""
-    pace, acknowledged = Pace(rest_s=0.02), {}
+    """Run ten writers and five readers during the block. Any error of theirs fails the test, as does a lost write."""
+    pace = Pace(rest_s=0.02)
+    acknowledged = {}
 
     async def write(writer: int) -> None:
         while await pace.next_turn():
@@ -71,12 +77,13 @@ async def test_killing_the_leader_is_not_noticed(client: AsyncClient, raftkv_clu
             with pace.slowly():
                 await asyncio.to_thread(raftkv_cluster.restart, *dead)
             await pace.wait_turns()
-    assert sorted(waited_s)[1] < 2.0, waited_s  # a machine that stood still shows in one, what is slow in us in each
+    # This is the median. A stall of the machine shows in one of the three waits, and a slow failover in all.
+    assert sorted(waited_s)[1] < 2.0, waited_s
 
 
 @pytest.mark.failover
 async def test_stopping_each_node_in_order_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
-    """A rolling restart. A node that is told to stop finishes what it holds; its health sends new calls elsewhere."""
+    """In a rolling restart, a stopping node finishes its calls, and its health status sends new ones elsewhere."""
     async with busy(client) as pace:
         for name in raftkv_cluster.names:
             await asyncio.to_thread(raftkv_cluster.stop, name)
@@ -90,7 +97,8 @@ async def test_stopping_each_node_in_order_is_not_noticed(client: AsyncClient, r
 async def test_freezing_the_leader_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     async with busy(client) as pace:
         frozen = await asyncio.to_thread(raftkv_cluster.pause, "leader")
-        await pace.wait_turns()  # while it is frozen: nobody waits for it to wake
+        # The callers make progress while the leader is still frozen.
+        await pace.wait_turns()
         with pace.slowly():
             await asyncio.sleep(2.0)
         await pace.wait_turns()
@@ -100,7 +108,7 @@ async def test_freezing_the_leader_is_not_noticed(client: AsyncClient, raftkv_cl
 async def test_killing_the_followers_one_by_one_is_not_noticed(
     client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
-    """The follower that carries the writes takes their answers with it; they are asked for again elsewhere."""
+    """Calls whose answers die with a follower are repeated on another node."""
     async with busy(client) as pace:
         leader = await asyncio.to_thread(raftkv_cluster.wait_leader)
         await pace.kill_and_restart(raftkv_cluster, *(name for name in raftkv_cluster.names if name != leader))
@@ -111,21 +119,25 @@ async def test_without_a_quorum_reads_say_so_and_stale_reads_work(
     client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     await client.put("ready", "yes")
-    for endpoint in client.endpoints:  # whichever survives has the key, then
+    # After these linearizable reads, whichever node survives has the key.
+    for endpoint in client.endpoints:
         async with AsyncClient(endpoint, timeout=30) as one:
             await one.get("any")
     await asyncio.to_thread(raftkv_cluster.kill, "followers")
-    await eventually(lambda: "no leader" in {row.role for row in raftkv_cluster.status()})  # it has missed them
+    # The old leader steps down when it has missed its followers.
+    await eventually(lambda: "no leader" in {row.role for row in raftkv_cluster.status()})
     started = time.monotonic()
     with pytest.raises(NoLeader) as caught:
         await client.get("ready", timeout=3)
+    # The call keeps trying until its timeout.
     assert time.monotonic() - started > 2.9
     assert isinstance(caught.value, TimeoutError)
     stale = await client.get("ready", serializable=True)
     assert stale is not None
     statuses = await client.cluster.status(timeout=20)
+    # The two dead nodes have no status.
     assert [status.status is None for status in statuses].count(True) == 2
-    # Held, not failed: with the nodes back it is answered.
+    # A read with a long timeout waits, and is answered when the nodes are back.
     waiting = asyncio.create_task(client.get("ready", timeout=60))
     exited = [row.name for row in raftkv_cluster.status() if row.process == "exited"]
     for name in exited:
@@ -146,6 +158,7 @@ async def test_refusals_have_their_own_errors(client: AsyncClient) -> None:
         await client.put("k", "v", lease=12345)
     with pytest.raises(ConditionFailed):
         await client.put("none", "", ignore_value=True)
+    # The node refuses the first size, and gRPC's limit on messages the second. A transaction may have 128 operations.
     with pytest.raises(RequestTooLarge):
         await client.put("k", b"x" * 1_600_000)
     with pytest.raises(RequestTooLarge):
@@ -159,6 +172,7 @@ async def test_refusals_have_their_own_errors(client: AsyncClient) -> None:
 
 
 async def test_everything_a_client_does(client: AsyncClient, tmp_path) -> None:
+    """Transactions, concurrent updates, paged scans, a change of the leader and maintenance work without a failure."""
     first = await client.txn().when(Key("t").version == 0).then(Put("t", "1"), Get("t")).commit()
     assert first.succeeded
     await asyncio.gather(*(client.update("n", _add_one, max_retries=100) for _ in range(20)))
@@ -171,16 +185,19 @@ async def test_everything_a_client_does(client: AsyncClient, tmp_path) -> None:
     target = next(member for member in members if member.id != leader)
     await client.cluster.move_leader(target.name)
     await client.put("k", "v")
+    # Wait until every node names the new leader.
     while {s.status.leader for s in await client.cluster.status() if s.status} != {target.id}:  # noqa: ASYNC110
-        await asyncio.sleep(0.05)  # until the last one has heard of it
+        await asyncio.sleep(0.05)
     for endpoint in client.endpoints:
         async with AsyncClient(endpoint, timeout=20) as one:
-            await one.get("k")  # linearizable: this one has applied the put
+            # After this linearizable read, the node has applied the put.
+            await one.get("k")
     revision = (await client.get("k")).mod_revision  # type: ignore[union-attr]
     assert len({hashed.hash for hashed in await client.maintenance.hash_kv(revision)}) == 1
     assert await client.maintenance.alarms() == ()
     assert len(await client.maintenance.defragment(timeout=60)) == 3
     saved = await client.maintenance.save_snapshot(tmp_path / "snap", timeout=60)
+    # As in etcd, a backup is a whole number of 512-byte blocks followed by a SHA-256 hash.
     assert saved.size_bytes % 512 == 32
     assert client.stats().failures == 0
 
@@ -193,6 +210,7 @@ def _add_one(item) -> str:
 def test_the_blocking_client_from_threads_through_a_failover(
     blocking_client: Client, raftkv_cluster: LocalCluster
 ) -> None:
+    """Eight threads put 50 keys each, and the leader is killed after the first put."""
     client = blocking_client
     with ThreadPoolExecutor(8) as pool:
         work: Callable[[int], object] = lambda number: [  # noqa: E731

@@ -1,4 +1,7 @@
-"""The SDK against a real etcd: it is a Python client for etcd too."""
+"""The SDK against a real etcd: it is a Python client for etcd too.
+
+`etcd` is three members that the tests share. Each test finds them healthy, and `client` deletes all their keys first.
+"""
 
 from __future__ import annotations
 
@@ -39,26 +42,34 @@ async def client(etcd):
 async def test_keys_and_values(client):
     put = await client.put("k", "1")
     item = await client.get("k")
-    assert (item.key, item.text, item.create_revision, item.mod_revision, item.version, item.lease) == (
-        b"k", "1", put.revision, put.revision, 1, 0
-    )  # fmt: skip
+    assert item.key == b"k"
+    assert item.text == "1"
+    assert item.create_revision == put.revision
+    assert item.mod_revision == put.revision
+    assert item.version == 1
+    assert item.lease == 0
     assert (await client.put("k", "2", prev=True)).previous == item
     assert (await client.get("k", revision=put.revision)).text == "1"
     assert (await client.get("k", serializable=True)) is not None
     deleted = await client.delete("k", prev=True)
-    assert (deleted.deleted, deleted.previous[0].text) == (1, "2")
+    assert deleted.deleted == 1
+    assert deleted.previous[0].text == "2"
     assert (await client.delete("k")).deleted == 0
     assert await client.get("k") is None
 
 
 async def test_ranges(client):
+    # The keys are written in the order r/3, r/1, r/2, with the values 6, 8 and 7.
     for number in (3, 1, 2):
         await client.put(f"r/{number}", str(9 - number))
     assert [item.key for item in await client.range("r/", prefix=True)] == [b"r/1", b"r/2", b"r/3"]
     assert [item.key for item in await client.range("r/", prefix=True, sort="-mod")] == [b"r/2", b"r/1", b"r/3"]
     assert [item.text for item in await client.range("r/", prefix=True, sort="value")] == ["6", "7", "8"]
     limited = await client.range("r/1", "r/3", limit=1)
-    assert (len(limited), limited.count, limited.more) == (1, 2, True)
+    assert len(limited) == 1
+    assert limited.count == 2
+    assert limited.more is True
+    # The end "\0" means all keys from the start on.
     assert (await client.range("r/2", "\0", count_only=True)).count == 2
     assert (await client.range("r/", prefix=True, keys_only=True)).items[0].value == b""
     newest = (await client.range("r/", prefix=True, sort="-mod", limit=1)).items[0].mod_revision
@@ -75,6 +86,7 @@ async def test_transactions(client):
     first = await txn.then(Put("t", "1"), Get("t")).otherwise(Get("t")).commit()
     assert first.succeeded
     assert first.results[1].items[0].text == "1"
+    # The same transaction now finds that the key exists.
     second = await txn.commit()
     assert not second.succeeded
     nested = client.txn().when(Key("t").value == "1").then(Delete("t")).otherwise(Put("t", "0"))
@@ -82,6 +94,7 @@ async def test_transactions(client):
     assert third.results[0].results[0].deleted == 1
     with pytest.raises(InvalidRequest, match="duplicate key"):
         await client.txn().then(Put("t", "1"), Put("t", "2")).commit()
+    # etcd allows 128 operations in a transaction.
     with pytest.raises(InvalidRequest, match="too many operations"):
         await client.txn().then(*(Put(f"m{number}", "") for number in range(129))).commit()
 
@@ -114,6 +127,7 @@ async def test_refusals_have_their_own_errors(client):
         await client.put("k", "v", lease=12345)
     with pytest.raises(ConditionFailed):
         await client.put("none", "", ignore_value=True)
+    # etcd refuses the first size, and gRPC's limit on messages the second.
     with pytest.raises(RequestTooLarge):
         await client.put("k", b"x" * 1_600_000)
     with pytest.raises(RequestTooLarge):
@@ -133,17 +147,20 @@ async def test_cluster_and_maintenance(client, etcd, tmp_path):
     await client.cluster.move_leader(target.name)
     await client.put("k", "v")
     async with asyncio.timeout(30):
+        # Wait until every member names the new leader.
         while {status.status.leader for status in await client.cluster.status()} != {target.id}:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)  # until the last one has heard of it
+            await asyncio.sleep(0.05)
     for endpoint in client.endpoints:
         async with AsyncClient(endpoint, timeout=30) as one:
-            await one.get("k")  # linearizable: this one has applied the put
+            # After this linearizable read, the member has applied the put.
+            await one.get("k")
     revision = (await client.get("k")).mod_revision
     assert len({hashed.hash for hashed in await client.maintenance.hash_kv(revision)}) == 1
     assert await client.maintenance.alarms() == ()
     assert await client.maintenance.disarm() == ()
     assert await client.maintenance.defragment(timeout=60) == tuple(etcd.endpoints)
     saved = await client.maintenance.save_snapshot(tmp_path / "snap", timeout=60)
+    # etcdctl accepts the saved file. `Etcdctl` asserts that the command succeeds.
     await asyncio.to_thread(Etcdctl(()), "snapshot", "status", str(saved.path))
 
 
@@ -161,7 +178,8 @@ async def test_reads_go_on_when_the_leader_is_killed_and_no_write_is_lost(client
                 await client.put(key, str(number), timeout=30)
                 done[key] = str(number)
             except OutcomeUnknown:
-                unknown.add(key)  # etcd itself says "request timed out" for what its dead leader may have done
+                # etcd says "request timed out" for a write that its dead leader may have committed.
+                unknown.add(key)
 
     async def read() -> None:
         while not stop.is_set():
@@ -181,12 +199,17 @@ async def test_reads_go_on_when_the_leader_is_killed_and_no_write_is_lost(client
     found = {item.key.decode(): item.text async for item in client.scan("w/")}
     assert done.items() <= found.items()
     assert found.keys() <= done.keys() | unknown | {"w/0"}
-    assert len(unknown) <= 4  # of each of etcd's elections one at most; where it stands still for a second it has more
+    # Each election leaves at most one write unknown. A busy machine may have several elections.
+    assert len(unknown) <= 4
 
 
 async def test_no_write_is_handed_to_etcd_while_its_leader_is_gone(etcd):
-    """A member that has not missed its leader yet would lose it, and say "request timed out" after seconds."""
-    seen, failed = asyncio.Event(), asyncio.Event()
+    """Once the client has noticed the leader's death, it holds 20 writes back until there is a new leader.
+
+    A follower that has not yet missed its leader would lose them, and say "request timed out" after seconds.
+    """
+    seen = asyncio.Event()
+    failed = asyncio.Event()
     hooks = {"leader": lambda _: seen.set(), "attempt_failed": lambda _: failed.set()}
     async with AsyncClient(etcd.endpoints, timeout=20, event_hooks=hooks) as client:
         await client.put("h", "0")
@@ -194,7 +217,8 @@ async def test_no_write_is_handed_to_etcd_while_its_leader_is_gone(etcd):
         victim = await asyncio.to_thread(etcd.wait_leader, timeout_s=60)
         etcd.kill(victim)
         async with asyncio.TaskGroup() as group:
-            reading = group.create_task(client.get("h"))  # learns that the connection is broken, and goes elsewhere
+            # This read shows the client that its connection to the leader is broken.
+            reading = group.create_task(client.get("h"))
             noticed = group.create_task(failed.wait())
             await asyncio.wait([reading, noticed], return_when=asyncio.FIRST_COMPLETED)
             failed.set()

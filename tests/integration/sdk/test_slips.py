@@ -1,4 +1,8 @@
-"""What a hasty user writes is harmless, or is named."""
+"""What a hasty user writes is harmless, or is named in a warning or an error.
+
+`client` is an async client and `sync` a blocking one. Both are connected to real nodes, with the same key prefix for
+each test. `recipes` and `blocking` have the same recipes for these two clients. Any unexpected warning fails a test.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +34,14 @@ def sync(raftkv_client: Client) -> Client:
 
 
 def lines_of(caught) -> list[str]:
+    """Return the line of source code that each warning points at."""
     return [linecache.getline(each.filename, each.lineno) for each in caught]
 
 
 @pytest.mark.parametrize("module", [recipes, blocking])
 async def test_a_dropped_result_warns_at_its_line(client: AsyncClient, sync: Client, module) -> None:
+    """Each call in `slip` does nothing unless its result is entered or acquired, so each of its lines must warn."""
+
     def slip(client) -> None:
         client.election("e").campaign("me")
         client.lock("l")
@@ -51,6 +58,8 @@ async def test_a_dropped_result_warns_at_its_line(client: AsyncClient, sync: Cli
 
 
 async def test_results_that_are_used_and_idle_locks_are_silent(client: AsyncClient, sync: Client, recwarn) -> None:
+    """No warning comes for a result that is stored, asked, called as a decorator, or entered."""
+
     async def use() -> None:
         idle = [client.lock("l"), sync.lock("l")]
         for each, module in ((client, recipes), (sync, blocking)):
@@ -81,6 +90,7 @@ WRITES_WITH_LEASE = [
 
 @pytest.mark.parametrize("write", WRITES_WITH_LEASE)
 async def test_the_id_of_an_ungranted_lease_warns_at_the_line_that_read_it(client: AsyncClient, sync, write) -> None:
+    """`lease(2)` grants nothing until it is entered, so its `id` is 0, and a write with it would never expire."""
     with pytest.warns(RuntimeWarning, match="has not been granted") as caught:
         write(sync, sync.lease(2).id)
     sync.delete("", prefix=True)
@@ -122,10 +132,12 @@ GUARDED_WRITES = [
     lambda client, guards: blocking.Counter(client, "c").set(1, guards=guards),
     lambda client, guards: blocking.EventLog(client, "log").append(1, guards=guards),
 ]
+"""Every kind of write that takes guards."""
 
 
 @pytest.mark.parametrize("write", GUARDED_WRITES)
 def test_guards_take_the_lock_itself_and_fail_closed(sync, write) -> None:
+    """`guards` accepts a lock, its guard and a scheduled run in several forms, and none passes without the lock."""
     lock = sync.lock("l", ttl=600)
     with pytest.raises(LockLost):
         write(sync, [lock])
@@ -139,7 +151,8 @@ def test_guards_take_the_lock_itself_and_fail_closed(sync, write) -> None:
     for wrong in ("l", ["l"], [None], lock.fence, [sync.lease(2)]):
         with pytest.raises(TypeError, match="guards takes locks"):
             write(sync, wrong)
-    sync.with_options(namespace="").delete(run.guard.key)  # the holder does not notice
+    # The lock's key is deleted, and the holder is not told. The guard's key already has the client's prefix.
+    sync.with_options(namespace="").delete(run.guard.key)
     for guards in forms():
         with pytest.raises(LockLost):
             write(sync, guards)
@@ -147,6 +160,10 @@ def test_guards_take_the_lock_itself_and_fail_closed(sync, write) -> None:
 
 
 def test_guards_from_an_iterator_survive_a_retry(sync) -> None:
+    """The counter's first commit loses a race, and the guard is stale. The second commit must still carry it.
+
+    The patch causes the conflict, and drops the guard from the first commit so that a second one follows.
+    """
     with sync.lock("l") as lock:
         guard = lock.guard()
     calls = []
@@ -165,7 +182,13 @@ def test_guards_from_an_iterator_survive_a_retry(sync) -> None:
 
 @pytest.mark.parametrize("form", ["lock", "list", "iterator", "guard that is added later"])
 async def test_a_transaction_keeps_the_guards_of_the_hold_in_which_it_began(client, sync, form) -> None:
-    lock, later = await client.lock("l").acquire(), []
+    """Two transactions are built while a lock is held, and the lock is then released and taken again.
+
+    Every commit must fail, because the guard is that of the first hold. In the last form, `guards` is an empty list to
+    which the guard is appended after the transactions were built.
+    """
+    lock = await client.lock("l").acquire()
+    later = []
     forms = {"lock": lambda: lock, "list": lambda: [lock], "iterator": lambda: iter([lock.guard()])}
     ours, theirs = (each.txn(guards=forms.get(form, lambda: later)()).then(Put("k", "v")) for each in (client, sync))
     later.append(lock.guard())
@@ -186,11 +209,13 @@ def test_an_election_guards_only_while_it_leads(sync) -> None:
         with election.campaign("me") as leadership:
             sync.put("k", "v", guards=[election, leadership])
             assert election.guard() == leadership.guard()
+            # Another `Election` object has not campaigned, so it has no guard.
             with pytest.raises(NotLeading):
                 sync.put("k", "v", guards=[sync.election("e")])
 
 
 async def test_a_deposed_leader_does_not_borrow_the_guard_of_its_successor(client: AsyncClient) -> None:
+    """Two campaigns of one `Election` overlap. Until the deposed one has resigned, the election guards nothing."""
     election = client.election("e")
     deposed = await election.campaign("a").acquire()
     await client.revoke_lease(deposed._acquisition.lease)
@@ -202,6 +227,7 @@ async def test_a_deposed_leader_does_not_borrow_the_guard_of_its_successor(clien
 
 
 def test_an_attempt_requires_a_lock_itself(sync) -> None:
+    """`Attempt.require` accepts a lock in place of its guard, and an attempt can serve as a guard."""
     with sync.lock("l") as lock:
         attempt = recipes.Attempt("id", lock.guard())
         attempt.require(lock)
@@ -210,6 +236,7 @@ def test_an_attempt_requires_a_lock_itself(sync) -> None:
 
 
 def test_nothing_tells_a_blocking_caller_to_await() -> None:
+    """No message of the SDK, and no docstring of a blocking class, advises `await`, `async with` or `async for`."""
     package = Path(raftkv.__file__).parent
     found = set()
     for path in [*package.glob("client/**/*.py"), *package.glob("recipes/**/*.py")]:
@@ -217,7 +244,8 @@ def test_nothing_tells_a_blocking_caller_to_await() -> None:
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         texts = [node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
         found |= {text for text in texts if re.search(r"(?<!\w)(await|async with|async for)\b", str(text))}
-    assert found == {"await it"}  # only for a lease that can be awaited
+    # The one exception is shown only for a lease that can be awaited.
+    assert found == {"await it"}
 
     classes = [getattr(module, name) for module in (raftkv, blocking) for name in module.__all__]
     for each in classes:
@@ -228,6 +256,7 @@ def test_nothing_tells_a_blocking_caller_to_await() -> None:
 
 def test_a_float_does_not_break_a_counter(sync) -> None:
     counter = blocking.Counter(sync, "c")
+    # A whole float adds 2 silently, and 1.5 adds 1 with a warning.
     counter.add(6 / 3)
     with pytest.warns(RuntimeWarning, match="a fraction is cut off"):
         counter.add(1.5)
@@ -237,24 +266,28 @@ def test_a_float_does_not_break_a_counter(sync) -> None:
 def test_an_async_callback_is_reported(sync, caplog) -> None:
     async def callback() -> None: ...
 
+    # The end of the block ends the lease, which calls the callback.
     with sync.lease(60) as lease:
         lease.on_lost(callback)
     assert "it is an `async def`, so it has not run" in caplog.text
 
 
 def test_near_misses_of_a_type_work(sync) -> None:
+    """A timedelta stands for seconds, a string for a list, a transaction for its branches, and a member for its ID."""
     second = timedelta(seconds=1)
     assert raftkv.Retry(backoff_initial_s=second, backoff_max_s=second) == raftkv.Retry(backoff_initial_s=1.0)
     assert raftkv.BreakerConfig(reset_s=second).reset_s == 1
     sync.watch("k", filters="noput").close()
     assert sync.commit(sync.txn().then(Put("k"))).succeeded
     assert sync.commit(raftkv.Branches(then=[Put("k")])).succeeded
+    # The request reaches the node, which refuses to promote a voter.
     with pytest.raises(raftkv.RaftkvError, match="learner"):
         sync.cluster.promote(sync.cluster.members()[0])
 
 
 @pytest.mark.parametrize("setting", [{"retry": 3}, {"retry": raftkv.Retry}, {"breaker": None}])
 def test_a_wrong_policy_is_named_before_the_first_failure(setting) -> None:
+    """The constructor warns, at the caller's line. A call to a dead address then fails in the usual way."""
     with pytest.warns(RuntimeWarning, match="is ignored") as caught:
         client = Client(f"127.0.0.1:{own_port()}", timeout=0.2, **setting)
     assert [each.filename for each in caught] == [__file__]
@@ -263,6 +296,8 @@ def test_a_wrong_policy_is_named_before_the_first_failure(setting) -> None:
 
 
 def test_a_subclass_of_a_task_is_not_taken_for_a_slip(sync) -> None:
+    """The constructor's check for a dropped result must not warn about the call of `super().__init__`."""
+
     class Task(blocking.LeaderTask):
         def __init__(self) -> None:
             super().__init__(sync, "t", print)
@@ -282,6 +317,7 @@ def test_update_writes_only_while_its_guards_hold(sync: Client, ttl) -> None:
 
 @pytest.mark.parametrize("options", [{}, {"if_absent": True}])
 def test_a_wrong_lease_argument_is_named(sync: Client, options) -> None:
+    # No lease has the ID 5, so the user has probably meant a TTL.
     with pytest.raises(LeaseNotFound, match="pass ttl=5") as raised:
         sync.put("k", "v", lease=5, **options)
     assert raised.value.message == "etcdserver: requested lease not found"

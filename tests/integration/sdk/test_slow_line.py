@@ -1,4 +1,7 @@
-"""Large answers on a slow line arrive, and their client keeps its leases meanwhile."""
+"""Large answers on a slow line arrive, and their client keeps its leases meanwhile.
+
+`SlowLine` is a TCP proxy before a real node. It forwards requests at once, and answers at `BYTES_PER_S`.
+"""
 
 from __future__ import annotations
 

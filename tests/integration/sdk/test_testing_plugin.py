@@ -46,6 +46,7 @@ def test_that_fails(raftkv_cluster_factory):
 
 
 def test_fixtures_work_in_a_project_of_its_own_and_leave_nothing(tmp_path: Path) -> None:
+    """Four tests of `PROJECT` pass, and one fails on purpose. No node that they have noted is left running."""
     pids = tmp_path / "pids"
     (tmp_path / "test_mine.py").write_text(PROJECT.format(pids=str(pids)))
     done = subprocess.run(
@@ -71,14 +72,17 @@ def test_fixtures_work_in_a_project_of_its_own_and_leave_nothing(tmp_path: Path)
     assert "4 passed, 1 failed" in done.stdout.replace("1 failed, 4 passed", "4 passed, 1 failed"), (
         done.stdout + done.stderr
     )
-    assert "raftkv n1 (last" in done.stdout  # the failed test's report shows the logs
+    # The report of the failed test shows the nodes' logs.
+    assert "raftkv n1 (last" in done.stdout
     noted = [int(line) for line in pids.read_text().split()]
+    # The shared and the fresh cluster have two nodes each, and the factory's has one.
     assert len(noted) == 5
     assert not [pid for pid in noted if psutil.pid_exists(pid)]
 
 
 @pytest.mark.full
-@pytest.mark.system  # it downloads that pytest
+# The mark `system` is there because the test downloads that pytest.
+@pytest.mark.system
 def test_the_plugin_loads_in_pytest_6_2(tmp_path: Path) -> None:
     """Every pytest in a project that depends on raftkv loads the plugin."""
     pip = [sys.executable, "-m", "pip", "install", "-qq", "--no-compile", "--target", tmp_path / "old"]

@@ -1,4 +1,4 @@
-"""The SDK over TLS, against an etcd that asks for client certificates; and what is said where the two do not fit."""
+"""The SDK and the commands over TLS, against a real etcd that asks for client certificates."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
 
 @dataclass(frozen=True)
-class Secured:
+class TlsEtcd:
     """An etcd that speaks TLS only, and the files of a client."""
 
     endpoint: str
@@ -39,15 +39,16 @@ class Secured:
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsEtcd]:
+    """One member that holds ready=yes, and whose certificate is valid for 127.0.0.1 and localhost."""
     with running_cluster("etcd", tmp_path_factory.mktemp("tls"), 1, tls=True) as etcd:
         files = CertificateFiles.named(etcd.local.directory / TLS_FOLDER, "root")
         with Client(f"https://{etcd.endpoints[0]}", tls=etcd.local.tls, timeout=60) as client:
             client.put("ready", "yes")
-        yield Secured(etcd.endpoints[0], etcd.local.tls, files.ca, files.cert, files.key)
+        yield TlsEtcd(etcd.endpoints[0], etcd.local.tls, files.ca, files.cert, files.key)
 
 
-async def test_everything_goes_over_tls(secured: Secured) -> None:
+async def test_everything_goes_over_tls(secured: TlsEtcd) -> None:
     async with AsyncClient(secured.endpoint, tls=secured.tls, timeout=30) as client:
         await client.put("k", "v")
         item = await client.get("k")
@@ -66,44 +67,53 @@ async def test_everything_goes_over_tls(secured: Secured) -> None:
     assert await asyncio.to_thread(etcdctl, "get", "k", "--print-value-only") == "v\n"
 
 
-@pytest.mark.timeout(300)  # some thirty processes
-def test_commands_over_tls(secured: Secured, tmp_path: Path) -> None:
+# The test starts about thirty processes.
+@pytest.mark.timeout(300)
+def test_commands_over_tls(secured: TlsEtcd, tmp_path: Path) -> None:
     names = {"CACERT": str(secured.ca), "CERT": str(secured.cert), "KEY": str(secured.key)}
     flags = secured.flags
     endpoint = f"--endpoints=https://{secured.endpoint}"
 
     def raftkv(*arguments: str, **variables: str) -> tuple[int, str, str]:
+        """Run a command with these variables, and return its exit code, stdout and stderr."""
         done = run_raftkv("--timeout", "30s", *arguments, env=environment(**variables))
         return done.returncode, done.stdout, done.stderr
 
     assert raftkv("put", "cli", "1", endpoint, *flags) == (0, "OK\n", "")
+    # Variables with either prefix can name the files, and flags override them.
     for prefix in ("RAFTKV_", "ETCDCTL_"):
         variables = {f"{prefix}{name}": path for name, path in names.items()}
         shown = raftkv("get", "cli", **variables, **{f"{prefix}ENDPOINTS": f"https://{secured.endpoint}"})
         assert shown == (0, "cli\n1\n", "")
         assert raftkv(*flags, endpoint, "get", "cli", **{f"{prefix}CACERT": "nosuch"}) == shown
     for words in ("status", "status --cluster", "health", "hash", "lease list", "member list", "defrag"):
-        assert raftkv(*words.split(), endpoint, *flags)[::2] == (0, ""), words
+        code, _, error = raftkv(*words.split(), endpoint, *flags)
+        assert code == 0, words
+        assert error == "", words
     code, out, _ = raftkv("lease", "grant", "100", "-o", "json", endpoint, *flags)
     assert code == 0
     lease = f"{json.loads(out)['ID']:x}"
     assert raftkv("lease", "keep-alive", "--once", lease, endpoint, *flags)[0] == 0
     assert raftkv("lease", "revoke", lease, endpoint, *flags)[0] == 0
     assert raftkv("snapshot", "save", str(tmp_path / "snap"), endpoint, *flags)[0] == 0
-    # A command that is run under it gets there as well.
+    # A child of `lock` or `watch` inherits the TLS settings. `lock` returns its exit code, and `watch` fails with it.
     script = f"{sys.executable} -m raftkv get cli --print-value-only; exit 9"
     assert raftkv("lock", "l", endpoint, *flags, "--", "sh", "-c", script) == (9, "1\n", "")
     code, out, error = raftkv("watch", "cli", "--rev", "1", endpoint, *flags, "--", "sh", "-c", script)
-    assert (code, out) == (1, "PUT\ncli\n1\n1\n"), error
-    # What does not fit is said.
+    assert code == 1, error
+    assert out == "PUT\ncli\n1\n1\n", error
+    # Without the CA, each command fails with the reason, and the backup leaves no partial file.
     with ThreadPoolExecutor() as pool:
         commands = ("get cli", "status", "snapshot save nothing")
         for code, out, error in pool.map(lambda words: raftkv(*words.split(), endpoint, "--timeout", "4s"), commands):
-            assert (code, out, "its certificate was rejected" in error) == (1, "", True), error
+            assert code == 1, error
+            assert out == "", error
+            assert "its certificate was rejected" in error, error
     assert not Path("nothing.part").exists()
 
 
-async def test_the_bytes_of_the_files_do_as_well(secured: Secured) -> None:
+async def test_the_bytes_of_the_files_do_as_well(secured: TlsEtcd) -> None:
+    """`TLS` accepts the content of the files in place of their paths, and does not show the key."""
     tls = TLS(
         ca=secured.ca.read_bytes(), cert=secured.cert.read_bytes(), key=secured.key.read_bytes(),
         server_name="localhost",
@@ -113,8 +123,8 @@ async def test_the_bytes_of_the_files_do_as_well(secured: Secured) -> None:
         assert await client.get("ready") is not None
 
 
-async def refusal(secured: Secured, tls: TLS | None) -> str:
-    """What a client that does not get through says, within its time."""
+async def refusal(secured: TlsEtcd, tls: TLS | None) -> str:
+    """Assert that a put with these settings fails without hanging, and return the error's text."""
     began = time.monotonic()
     async with AsyncClient(secured.endpoint, tls=tls, timeout=4) as client:
         with pytest.raises(Unavailable) as caught:
@@ -123,9 +133,11 @@ async def refusal(secured: Secured, tls: TLS | None) -> str:
     return str(caught.value)
 
 
-async def test_what_does_not_fit_is_refused(secured: Secured, tmp_path: Path) -> None:
+async def test_what_does_not_fit_is_refused(secured: TlsEtcd, tmp_path: Path) -> None:
     other = Authority(tmp_path).issue("client")
-    rejected, unreachable = "its certificate was rejected", "no endpoint could be reached"
+    rejected = "its certificate was rejected"
+    unreachable = "no endpoint could be reached"
+    # Each case has the client's settings, and a pattern for the error.
     cases = {
         "a server of another authority": (TLS(ca=other.ca, cert=secured.cert, key=secured.key), rejected),
         "a server of no public authority": (TLS(cert=secured.cert, key=secured.key), rejected),
@@ -134,13 +146,14 @@ async def test_what_does_not_fit_is_refused(secured: Secured, tmp_path: Path) ->
         "a client without a certificate": (TLS(ca=secured.ca), unreachable),
         "plain text": (None, unreachable),
     }
-    texts = await asyncio.gather(*(refusal(secured, tls) for tls, _ in cases.values()))  # each waits out its timeout
+    # The cases run together, because each waits for its whole timeout.
+    texts = await asyncio.gather(*(refusal(secured, tls) for tls, _ in cases.values()))
     for (case, (_, expected)), text in zip(cases.items(), texts, strict=True):
         assert re.search(expected, text), case
     assert f"{unreachable}: {secured.endpoint}" in texts[0]
 
 
-def test_a_scheme_must_fit(secured: Secured) -> None:
+def test_a_scheme_must_fit(secured: TlsEtcd) -> None:
     with pytest.raises(ConfigError, match="needs TLS"):
         Client(f"https://{secured.endpoint}")
     with pytest.raises(ConfigError, match="without TLS"):

@@ -1,4 +1,7 @@
-"""Both transports carry a lock and a watch through the failure of a leader, and treat cancellations alike."""
+"""Both transports carry a lock and a watch through the failure of a leader, and treat cancellations alike.
+
+The transport "auto" is raftkv's own implementation of gRPC here, and "grpcio" is the library. All nodes are real.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ async def test_five_nodes_lose_a_killed_and_a_frozen_leader(transport):
             await client.put("step", str(number), guards=[lock])
             async with asyncio.timeout(30):
                 event = await anext(watch)
-            assert (event.item.text, event.item.version) == (str(number), number)
+            assert event.item.text == str(number)
+            assert event.item.version == number
         assert lock.held
 
 
@@ -59,6 +63,7 @@ async def test_more_waiters_than_a_proxy_allows_streams_leave_room_for_other_cal
     ):
         async with holder.lock("lock", ttl=60):
             waiters = [asyncio.create_task(wait_and_release()) for _ in range(150)]
+            # The queue has the holder's key and those of the 150 waiters.
             await eventually(partial(have_joined, "lock", 151))
             async with holder.lock("other", ttl=60):
                 other = asyncio.create_task(client.lock("other", ttl=60).acquire())
@@ -71,6 +76,11 @@ async def test_more_waiters_than_a_proxy_allows_streams_leave_room_for_other_cal
 
 @pytest.mark.parametrize("transport", ["auto", "grpcio"])
 async def test_anyio_recognizes_its_own_cancellation(transport):
+    """A call that anyio cancels must raise anyio's own `CancelledError`, or the scope would not catch it.
+
+    The first call waits for a taken lock, and the others for a frozen node.
+    """
+
     async def is_timed_out(call):
         with anyio.move_on_after(0.2) as scope:
             await call

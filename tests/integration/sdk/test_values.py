@@ -1,4 +1,7 @@
-"""What users of Redis try first: keys that expire, JSON, many keys at once, and locks as decorators."""
+"""What users of Redis try first: keys that expire, JSON, many keys at once, and locks as decorators.
+
+The clients are connected to real nodes, and have a key prefix for each test.
+"""
 
 import asyncio
 import time
@@ -23,6 +26,7 @@ def client(raftkv_client):
 
 
 def test_a_key_lives_for_its_ttl_and_overwriting_it_piles_up_no_leases(client):
+    """Puts with the same `ttl` share a lease, which may last 2 % longer for that purpose. A revoked one is replaced."""
     began = time.monotonic()
     client.put("short", "v", ttl=timedelta(seconds=1))
     leases = {client.put("long", "v", ttl=3600, prev=True).previous for _ in range(20)} - {None}
@@ -58,6 +62,7 @@ def test_a_lease_stands_for_its_id(client):
 
 
 async def test_many_keys_are_read_at_one_revision(raftkv_async_client):
+    """302 keys need several requests, and a writer keeps changing the first and the last key together."""
     client = raftkv_async_client.with_options(timeout=30)
 
     async def write():
@@ -68,7 +73,9 @@ async def test_many_keys_are_read_at_one_revision(raftkv_async_client):
     writer = asyncio.create_task(write())
     for _ in range(10):
         first, *missing, last = await client.get_many(["first", *map(str, range(300)), "last"])
-        assert (first.key_text, first.text, missing) == ("first", last.text, [None] * 300)
+        assert first.key_text == "first"
+        assert first.text == last.text
+        assert missing == [None] * 300
     writer.cancel()
     await asyncio.wait([writer])
     assert await client.get_many([]) == ()
@@ -88,10 +95,12 @@ class Order:
 
 
 def test_typed_values_in_follow_and_once(client):
+    """`Json(Type)` decodes and validates a dataclass with a pydantic model, also in the results of `once`."""
     order = Order(Customer(fullName="Ada", since=date(2026, 1, 2)), {"a", "b", "c"})
     client.put_json("orders/1", order)
     states = blocking.follow(client, "orders/")
     assert next(states).decode(Json(Order)) == {"orders/1": order}
+    # An empty name is invalid.
     client.put("orders/1", client.get("orders/1").text.replace("Ada", ""))
     with pytest.raises(ValueError, match="fullName"):
         next(states).decode(Json(Order))
@@ -101,13 +110,16 @@ def test_typed_values_in_follow_and_once(client):
     def place(id, order):
         return order.customer
 
+    # An order with an equal set of tags is the same request. One with other tags is not.
     assert place(1, order) == place(1, Order(order.customer, {"c", "b", "a"})) == order.customer
     with pytest.raises(ConditionFailed, match="another request"):
         place(1, Order(order.customer, set()))
 
 
 async def test_a_lock_decorates_an_async_function(raftkv_async_client):
-    client, inside = raftkv_async_client.with_options(timeout=30), []
+    """Concurrent calls run one at a time. A plain function is refused, and so is a queue's claim as a decorator."""
+    client = raftkv_async_client.with_options(timeout=30)
+    inside = []
     for lock in (client.lock("l"), recipes.Semaphore(client, "s", 1).permit()):
 
         @lock
@@ -141,6 +153,7 @@ def test_a_lock_decorates_a_function_of_threads(client):
 
 
 async def test_a_short_timeout_of_one_put_does_not_fail_another_with_the_same_ttl(raftkv_async_client, raftkv_cluster):
+    """Both puts wait for the grant of one shared lease, which the hasty put has started."""
     client = raftkv_async_client
     await client.connect(timeout=30)
     raftkv_cluster.pause("all")

@@ -13,6 +13,8 @@ from tests.support.commands import environment
 
 pytestmark = pytest.mark.integration
 
+# This code runs before each program. It removes the functions, signals and modules that Windows lacks, and imitates its
+# event loop, its decoding of file names and click's expansion of arguments.
 IMITATION = """
 import asyncio, concurrent.futures, logging, multiprocessing.util, os, random, signal, subprocess, sys, tempfile, time
 import shutil, threading, types, unittest.mock, uuid, zoneinfo
@@ -53,6 +55,7 @@ asyncio.set_event_loop(None)  # from Python 3.14, the first such call imports th
 sys.platform = "win32"
 """
 
+# This code runs the script that its first argument names.
 CHECKS = """
 import runpy
 del sys.argv[0]
@@ -74,21 +77,30 @@ def run(code, *arguments, **options):
 
 
 def test_ctrl_c_refusals_and_the_sdk():
+    """Five checks of the script for real Windows machines pass under the imitation, against a real node.
+
+    They assert that the package can be imported, that Ctrl-C interrupts waiting calls, that the SDK works, and that the
+    features which need POSIX are refused with a message. The script exits with an error if a check fails.
+    """
     with LocalCluster(1) as cluster:
         checks = "ctrl_c", "imports", "refusals", "sdk", "waits"
         run(CHECKS, ROOT / "tests/platforms/windows.py", "--endpoints", cluster.endpoints[0], *checks)
 
 
 def test_pytest_can_load_the_plugin():
-    run("import raftkv.testing.plugin")  # it does so wherever raftkv is installed
+    # pytest loads the plugin wherever raftkv is installed.
+    run("import raftkv.testing.plugin")
 
 
 def test_keys_and_values_pass_unchanged(raftkv_cluster, tmp_path):
+    """The commands expand no wildcard, home directory or variable, and keep text that the code page 1252 lacks."""
+
     def command(*arguments, **options):
         variables = environment(PYTHONIOENCODING="cp1252")
         endpoint = raftkv_cluster.endpoints[0]
         return run(COMMAND, "--endpoints", endpoint, *arguments, cwd=tmp_path, env=variables, **options).decode()
 
+    # If click expanded "windows.*" to these two file names, the range between them would include "windows.url".
     for name in "windows.toml", "windows.yaml":
         (tmp_path / name).touch()
     command("put", "windows.url", "~/$PATH 日本")
@@ -96,4 +108,5 @@ def test_keys_and_values_pass_unchanged(raftkv_cluster, tmp_path):
     assert "~/$PATH 日本" in command("get", "windows.url", "-o", "table")
     command("txn", input=b'\nput windows.bytes "\\xff"\n')
     command("export", "windows.", "keys.jsonl")
+    # This is the byte 0xff in base64.
     assert b"/w==" in (tmp_path / "keys.jsonl").read_bytes()
