@@ -1,4 +1,7 @@
-"""Fixtures of several integration tests."""
+"""Fixtures of several integration tests. All nodes and etcd members are real processes on loopback.
+
+The fixtures whose names begin with `raftkv_` come from the product's own pytest plugin, `raftkv.testing.plugin`.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ def release_0_2(tmp_path_factory: pytest.TempPathFactory) -> Release:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[OperatedNodes]:
-    """Three healthy nodes that hold k=old."""
+    """Three healthy nodes, n1 to n3, that hold k=old. Their data directories are `tmp_path/NAME`."""
     with OperatedNodes(tmp_path) as site:
         site.up(*site.names)
         site.wait_healthy(*site.names)
@@ -77,7 +80,10 @@ def _etcd_with_user_of_module(tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 @pytest.fixture
 def cluster_of_kind(request: pytest.FixtureRequest) -> Callable[[str], LocalCluster]:
-    """Returns three healthy nodes of one of `RECIPE_KINDS`. Clients connect to `etcd_user.url(cluster)`."""
+    """A function that returns three healthy nodes of the kind "raftkv", "etcd" or "etcd-3.5-user".
+
+    Clients connect to `etcd_user.url(cluster)`, which includes a login if the cluster needs one.
+    """
 
     def get(kind: str) -> LocalCluster:
         if kind == "raftkv":
@@ -91,12 +97,13 @@ def cluster_of_kind(request: pytest.FixtureRequest) -> Callable[[str], LocalClus
 
 @pytest.fixture
 def endpoints(raftkv_cluster: LocalCluster) -> tuple[str, ...]:
-    """Where the following clients connect. Override it to run tests on etcd."""
+    """The addresses for `client`, `other` and `blocking_client`. A file overrides this to run its tests on etcd."""
     return raftkv_cluster.endpoints
 
 
 @pytest.fixture
 async def client(endpoints: tuple[str, ...], raftkv_namespace: str) -> AsyncIterator[AsyncClient]:
+    """An async client whose keys have a prefix for this test alone."""
     async with AsyncClient(endpoints, timeout=30, namespace=raftkv_namespace) as client:
         yield client
 
@@ -110,5 +117,6 @@ async def other(endpoints: tuple[str, ...], raftkv_namespace: str) -> AsyncItera
 
 @pytest.fixture
 def blocking_client(endpoints: tuple[str, ...], raftkv_namespace: str) -> Iterator[Client]:
+    """A blocking client with the same keys as `client`."""
     with Client(endpoints, timeout=30, namespace=raftkv_namespace) as client:
         yield client

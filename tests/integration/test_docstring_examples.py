@@ -1,7 +1,7 @@
 """The examples in the docstrings of the public classes run as they are printed.
 
 An example may use `raftkv`, the names that its class's package exports, and `client`. That is an `AsyncClient` if the
-example awaits something, and otherwise a `Client`.
+example awaits something, and otherwise a `Client`. `example_in` returns the Python block of a docstring.
 """
 
 import ast
@@ -24,6 +24,7 @@ from tests.support import ROOT
 from tests.support.docstrings import example_in, exports, public_classes
 
 PACKAGE_OF = public_classes()
+"""The name of the package that exports each public class."""
 WITH_AN_EXAMPLE = [each for each in PACKAGE_OF if example_in(each.__doc__)]
 START_THEIR_OWN_NODES = (local.AsyncLocalCluster, local.LocalCluster)
 
@@ -59,11 +60,12 @@ def test_docstring_of_every_public_class_has_an_example():
     """Errors, enums and plain records need none, because the methods that raise or return them show their use."""
     lacking = [each for each in PACKAGE_OF if each not in WITH_AN_EXAMPLE and not dataclasses.is_dataclass(each)]
     assert [name_of(each) for each in lacking if not issubclass(each, BaseException | enum.Enum | tuple)] == []
+    # The search for examples does find some.
     assert {raftkv.Client, raftkv.Lock, recipes.Queue} < set(WITH_AN_EXAMPLE)
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def single_node():
     """A cluster for this file alone, because some examples create their own clients, which have no namespace."""
     with local.LocalCluster(1) as cluster:
         yield cluster
@@ -78,9 +80,9 @@ def cluster():
         if each is not raftkv.TLS
     ],
 )
-def test_docstring_example_runs(cls, cluster, raftkv_namespace, tmp_path, monkeypatch, caplog):
+def test_docstring_example_runs(cls, single_node, raftkv_namespace, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(cluster.endpoints))
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(single_node.endpoints))
     run_example(cls, raftkv_namespace)
     # A task that runs in the background only logs the errors of an example's function.
     assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
@@ -97,17 +99,20 @@ def test_docstring_example_of_tls_runs(raftkv_cluster_factory, tmp_path, monkeyp
     monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(cluster.endpoints))
     run_example(raftkv.TLS, tls=cluster.tls)
     with raftkv.Client(tls=cluster.tls) as client:
+        # The example has written this key.
         assert client.get("color").text == "green"
 
 
 def test_docstring_example_of_the_celery_scheduler_names_that_class():
-    assert pkgutil.resolve_name(run_example(Scheduler, endpoints="127.0.0.1:1")["app"].conf.beat_scheduler) is Scheduler
+    """The example only configures a Celery app, so it needs no node."""
+    app = run_example(Scheduler, endpoints="127.0.0.1:1")["app"]
+    assert pkgutil.resolve_name(app.conf.beat_scheduler) is Scheduler
 
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
 def test_docstring_examples_are_well_typed(tmp_path):
-    """This finds misspelt names in the branches that a run does not reach."""
+    """mypy finds misspelt names in the branches that a run does not reach. A planted mistake shows that it would."""
     for cls in WITH_AN_EXAMPLE:
         example = example_in(cls.__doc__)
         kind = "AsyncClient" if "await " in example or "async with" in example else "Client"

@@ -1,7 +1,7 @@
 """A new user follows the README and the tutorial, and kills any node. Commands and programs come from the pages.
 
 The user has an installed wheel, an empty home, no variable but HOME and PATH, and a network in which the default
-ports are free.
+ports are free. `BLOCK` finds the code blocks of a page, each as (the comment before it, its language, its text).
 """
 
 from __future__ import annotations
@@ -38,8 +38,11 @@ NEED_AN_INDEX = {
 
 
 class User:
+    """Types commands in a shell of the test's network, with only the installed wheel on the PATH."""
+
     def __init__(self, folder: Path, network: Network) -> None:
-        self._folder, self._network = folder, network
+        self._folder = folder
+        self._network = network
         self._home = folder / "home"
         self._home.mkdir()
         self._started: list[subprocess.Popen[str]] = []
@@ -59,6 +62,9 @@ class User:
         self.start("raftkv cluster down").wait(90)
 
     def type(self, line: str, *, fails: bool = False) -> str:
+        """Run a command line, assert that it exits as expected and shows no traceback or warning, and return its
+        output.
+        """
         process = self.start(line, stdout=subprocess.PIPE)
         printed = process.communicate(timeout=90)[0]
         print(f"$ {line}\n{printed}")
@@ -73,7 +79,10 @@ class User:
         return f"python -u {shlex.quote(str(path))}"
 
     def follow(self, language: str, text: str) -> str:
-        """Do what a block says. A command must print the lines that are shown after it."""
+        """Do what a block says, and return the output if it is a Python program.
+
+        A command must print the lines that are shown after it, in that order. It must fail if its comment says so.
+        """
         if language == "python":
             return self.type(self.save(text))
         steps = re.findall(r"(?m)^\$ (.*)\n((?:[^$].*\n)*)" if language == "console" else r"(.+)()", text)
@@ -86,8 +95,8 @@ class User:
         return ""
 
 
-class Counter:
-    """The tutorial's program that keeps running."""
+class CountingProgram:
+    """The tutorial's program that keeps incrementing a key. It prints "counted to N" or an error for each call."""
 
     def __init__(self, user: User, program: str, log: Path) -> None:
         self._log = log
@@ -105,7 +114,7 @@ class Counter:
         return len(self.lines()) + 1
 
     def prints(self, start: str, since: int = 0) -> str:
-        """Wait for such a line from a call that begins after now, or after `next_call` has returned `since`."""
+        """Wait for a line with this start from a call that begins after now, or after `next_call` returned `since`."""
         seen = since or self.next_call()
 
         def found() -> list[str]:
@@ -116,22 +125,29 @@ class Counter:
         return found()[0]
 
     def check_each_write_counted_once(self) -> None:
-        last, unknown = 0, 0
+        """Assert that the count rises by one each time, and by at most one more for each unknown outcome."""
+        last = 0
+        unknown = 0
         for line in self.lines():
             if line.startswith("counted to "):
                 number = int(line.split()[-1])
                 assert 1 <= number - last <= 1 + unknown, self.lines()
-                last, unknown = number, 0
+                last = number
+                unknown = 0
             unknown += line.startswith("OutcomeUnknown")
 
 
 def way_back(printed: str) -> str:
+    """Return the `raftkv cluster start` command that an output advises."""
     (command,) = set(re.findall(r"`(raftkv cluster start[^`]*)`", printed))
     return command
 
 
-def kill_each_node_and_each_pair(user: User, counter: Counter, new_program: str) -> None:
-    """Neighbors die one after the other, which also covers each node alone. The other pairs die at once."""
+def kill_each_node_and_each_pair(user: User, counter: CountingProgram, new_program: str) -> None:
+    """Kill every pair of nodes. The running and a new program must work, and the advised command must heal all.
+
+    Neighbors die one after the other, which also covers each node alone. The other pairs die at once.
+    """
     errors = counter.errors()
     neighbors = list(itertools.pairwise((*NODES, NODES[0])))
     others = [" ".join(pair) for pair in itertools.combinations(NODES, 2) if {pair, pair[::-1]}.isdisjoint(neighbors)]
@@ -146,7 +162,8 @@ def kill_each_node_and_each_pair(user: User, counter: Counter, new_program: str)
         assert counter.errors() == errors
 
 
-def lose_the_quorum(user: User, counter: Counter, new_program: str) -> None:
+def lose_the_quorum(user: User, counter: CountingProgram, new_program: str) -> None:
+    """Kill three of five nodes. Both programs must name the quorum, and three commands must advise the same remedy."""
     user.type("raftkv cluster kill n1 n3 n5")
     since = counter.next_call()
     new = user.start(new_program, stdout=subprocess.PIPE)
@@ -169,9 +186,11 @@ def user(tmp_path: Path) -> Iterator[User]:
 
 
 def test_the_readme_and_the_tutorial_with_any_nodes_killed(user: User, tmp_path: Path) -> None:
-    readme = [block for block in BLOCK.findall(README.read_text()) if block[1] != "text"]  # a file is not typed
+    # A block of plain text is a file or an output, and is not typed.
+    readme = [block for block in BLOCK.findall(README.read_text()) if block[1] != "text"]
     for _, language, text in readme:
         user.follow(language, text)
+    # The README's program stands for any newly started program. It writes the color green, and prints it.
     (new_program,) = [user.save(text) for _, language, text in readme if language == "python"]
 
     # The README's cluster is still running, so the user replaces the tutorial's first command, as the tutorial says.
@@ -183,9 +202,11 @@ def test_the_readme_and_the_tutorial_with_any_nodes_killed(user: User, tmp_path:
         if note == "runs until it is interrupted":
             break
         printed += user.follow(language, text)
+    # These lines are printed by the tutorial's programs.
     assert {"visit 1", "booked", "delete workers/ada"} <= set(printed.splitlines())
 
-    counter = Counter(user, text, tmp_path / "counter.log")
+    # The loop has stopped at the counting program, which three more blocks follow.
+    counter = CountingProgram(user, text, tmp_path / "counter.log")
     kill_the_leader, kill_three, stop = (block[1:] for block in blocks)
     counter.prints("counted to")
     user.follow(*kill_the_leader)

@@ -1,4 +1,7 @@
-"""The examples of the manual run as they are printed. test_first_hour.py runs those of the README and the tutorial."""
+"""The examples of the manual run as they are printed. test_first_hour.py runs those of the README and the tutorial.
+
+`BLOCK` finds the code blocks of a page, each as (the comment before it, its language, its text).
+"""
 
 import os
 import re
@@ -19,21 +22,23 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300
 
 PAGES = [page for page in sorted(ROOT.glob("docs/**/*.md")) if page != TUTORIAL]
 
-# One process for a page saves the imports. Each program has its own globals, and meets the keys of its first run.
+# This program runs all programs of a page twice, so that each also meets the keys of its first run. One process for a
+# page saves the imports, and each program has its own globals.
 TWICE = "import runpy, sys\nfor path in sys.argv[1:] * 2: runpy.run_path(path, run_name='__main__')"
 
 
 def outputs(page):
-    """Output that varies from run to run is introduced with other words."""
+    """Return the outputs that a page promises. Output that varies from run to run is introduced with other words."""
     return re.findall(r"(?ms)^The program prints:\n\n```text\n(.*?)^```$", page.read_text())
 
 
 def programs(page):
-    """A comment before a block says why it runs elsewhere, for example with the etcd tools."""
+    """Return a page's Python blocks, except those that a comment marks as run elsewhere."""
     return [text for note, language, text in BLOCK.findall(page.read_text()) if language == "python" and not note]
 
 
 def save(texts, folder, name):
+    """Write the texts to the files NAME_0.py, NAME_1.py, ..., and return their paths."""
     paths = [folder / f"{name}_{number}.py" for number in range(len(texts))]
     for path, text in zip(paths, texts, strict=True):
         path.write_text(text)
@@ -41,6 +46,7 @@ def save(texts, folder, name):
 
 
 def run(command, folder, **variables):
+    """Run a command, assert that it succeeds without a traceback, and return its stdout."""
     environment = {**os.environ, **variables, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     done = subprocess.run(
         command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=280
@@ -52,9 +58,11 @@ def run(command, folder, **variables):
 
 @pytest.mark.parametrize("page", [page for page in PAGES if programs(page)], ids=lambda p: p.stem)
 def test_programs_run_twice(page, raftkv_cluster_factory, tmp_path):
-    endpoints = ",".join(raftkv_cluster_factory().endpoints)  # another page's keys would change the output
+    # Each page gets a new cluster, because another page's keys would change the output.
+    endpoints = ",".join(raftkv_cluster_factory().endpoints)
     scripts = save([text for text in programs(page) if "def test_" not in text], tmp_path, "example")
     out = run([sys.executable, "-W", "error", "-c", TWICE, *scripts], tmp_path, RAFTKV_ENDPOINTS=endpoints)
+    # An example prints this if it cannot get its lock.
     assert "skipping this run" not in out
     for shown in outputs(page):
         assert f"\n{shown}" in f"\n{out}"
@@ -62,6 +70,9 @@ def test_programs_run_twice(page, raftkv_cluster_factory, tmp_path):
         run([sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests], tmp_path)
 
 
+# app_0, app_1 and app_2 are the page's applications for FastAPI, Flask and Celery. The first must log invalid settings
+# and keep its default, follow valid ones, and delete old keys. The second counts its requests, and the third has a task
+# that writes a report.
 USE_THE_APPLICATIONS = """
 import asyncio, logging.handlers, app_0, app_1, app_2
 
@@ -93,6 +104,7 @@ def test_the_applications_for_frameworks_do_their_work(raftkv_cluster, tmp_path)
 
 
 def test_the_permanent_blocking_job_leads_again_after_a_loss(raftkv_fresh_cluster):
+    """The page's `send_reports` must raise when its leadership is lost, or the task would not lead a second time."""
     (program,) = (text for text in programs(ROOT / "docs/build/elections.md") if "def send_reports" in text)
     names = {}
     exec(program, names)
@@ -107,6 +119,7 @@ def test_the_permanent_blocking_job_leads_again_after_a_loss(raftkv_fresh_cluste
         LeaderTask(client, "reports", work, ttl=60) as task,
     ):
         assert has_started.wait(TIMEOUT_S)
+        # Deleting the election's keys ends the leadership.
         client.delete("reports/", prefix=True)
         until(lambda: task.times_led == 2)
         task.stop()
@@ -119,6 +132,7 @@ def test_the_first_examples_are_well_typed_and_a_misspelt_name_is_not(tmp_path):
     paths += save([f"import raftkv, raftkv.local\nraftkv.Clinet\nraftkv.local.Lokal\n{typed}"], tmp_path, "wrong")
     # In the checkout, mypy finds the cache that scripts/test has filled.
     done = subprocess.run([sys.executable, "-m", "mypy", "--strict", *paths], cwd=ROOT, capture_output=True, text=True)
+    # Only the two misspelt names in lines 2 and 3 of the planted file are errors.
     assert re.findall(r"(\w+\.py:\d+): error", done.stdout) == ["wrong_0.py:2", "wrong_0.py:3"], done.stdout
 
 
@@ -128,6 +142,7 @@ def test_the_examples_of_queues_and_tasks_are_well_typed(tmp_path):
         blocks = BLOCK.findall((ROOT / f"docs/build/{name}.md").read_text())
         # The first example of elections.md omits a check for None.
         texts = [text for _, language, text in blocks if language == "python" and "raftkv.recipes" in text]
+        # The page's worker.py is saved here as queues_1.py.
         paths += save([text.replace("from worker ", "from queues_1 ") for text in texts], tmp_path, name)
     done = subprocess.run([sys.executable, "-m", "mypy", "--strict", *paths], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout

@@ -1,4 +1,10 @@
-"""The worker of docs/build/queues.md runs as it is printed, together with the other programs of that page."""
+"""The worker of docs/build/queues.md runs as it is printed, together with the other programs of that page.
+
+`WORKER` takes mails as JSON from the queue "mails", and its function `send` prints "sending SUBJECT to ADDRESS". It
+logs "an item failed" for an error of a job, and "cannot use the queue" for an outage. After three deliveries, an item
+becomes a dead letter. `PRODUCER` puts one mail. `PUT_BACK` prints the number of dead letters and returns them to the
+queue.
+"""
 
 import os
 import re
@@ -24,7 +30,8 @@ SENT = b"sending Welcome to ada@example.org\n"
 
 
 @pytest.fixture
-def cluster(raftkv_fresh_cluster, tmp_path, monkeypatch):
+def three_nodes(raftkv_fresh_cluster, tmp_path, monkeypatch):
+    """A new cluster of real nodes, which the page's programs find through RAFTKV_ENDPOINTS."""
     monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(raftkv_fresh_cluster.endpoints))
     # An unbuffered `print` drops the rest of its text if a signal interrupts it.
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
@@ -33,8 +40,8 @@ def cluster(raftkv_fresh_cluster, tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def queue(cluster):
-    with raftkv.Client(cluster.endpoints, timeout=TIMEOUT_S) as client:
+def queue(three_nodes):
+    with raftkv.Client(three_nodes.endpoints, timeout=TIMEOUT_S) as client:
         yield Queue(client, "mails")
 
 
@@ -44,7 +51,8 @@ def log(tmp_path):
 
 
 @pytest.fixture
-def worker(cluster, log, tmp_path):
+def worker(three_nodes, log, tmp_path):
+    """The page's worker as a process. Its stdout is a pipe, and its stderr goes to `log`."""
     (tmp_path / "worker.py").write_text(WORKER)
     command = [sys.executable, "-W", "error", "worker.py"]
     with log.open("w") as errors, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors) as process:
@@ -58,7 +66,10 @@ def python(*arguments):
 
 
 def occupy(worker, queue):
-    """Keep the worker inside `send` until its output is read, with a mail that is too long for the pipe."""
+    """Keep the worker inside `send` until its output is read, with a mail that is too long for the pipe.
+
+    Return the line that the worker is printing.
+    """
     subject = "x" * 1_100_000
     queue.put(raftkv.Json().dumps({"to": "ada", "subject": subject}))
     assert select.select([worker.stdout], [], [], TIMEOUT_S)[0]
@@ -80,10 +91,12 @@ def test_worker_passes_over_a_bad_item_which_becomes_a_dead_letter_and_can_be_pu
     assert python("-c", PUT_BACK) == "dead letters: 1\n"
     assert queue.dead_letters.size() == 0
     with queue.take(timeout=TIMEOUT_S) as job:
-        assert (job.item.text, job.deliveries) == ("no JSON", 1)
+        assert job.item.text == "no JSON"
+        assert job.deliveries == 1
 
 
 def test_worker_logs_a_lock_timeout_of_the_jobs_own_code(queue, tmp_path):
+    """An empty queue raises `LockTimeout`, which the worker ignores. It must not ignore that error from a job."""
     (tmp_path / "worker.py").write_text(WORKER)
     queue.put(raftkv.Json().dumps({"to": "ada", "subject": "Welcome"}))
     program = textwrap.dedent("""
@@ -104,14 +117,14 @@ def test_worker_logs_a_lock_timeout_of_the_jobs_own_code(queue, tmp_path):
     assert "LockTimeout: the mailbox is locked" in output
 
 
-def test_worker_outlasts_an_outage_and_repeats_the_item_that_it_could_not_remove(worker, queue, cluster, log):
+def test_worker_outlasts_an_outage_and_repeats_the_item_that_it_could_not_remove(worker, queue, three_nodes, log):
     line = occupy(worker, queue)
-    cluster.kill("all")
+    three_nodes.kill("all")
     assert worker.stdout.readline() == line
     # The first warning is for the item, and the second for a `take` that began during the outage.
     until(lambda: log.read_text().count("cannot use the queue") >= 2, timeout_s=2 * TIMEOUT_S)
 
-    cluster.restart("all")
+    three_nodes.restart("all")
     assert worker.stdout.readline() == line
     until(lambda: queue.size() == 0)
     assert worker.poll() is None
@@ -125,4 +138,5 @@ def test_worker_finishes_only_its_current_item_after_sigterm(worker, queue):
     assert worker.returncode == 0
     assert queue.size() == 1
     with queue.take(timeout=0) as job:
-        assert (job.item.text, job.deliveries) == ("next", 1)
+        assert job.item.text == "next"
+        assert job.deliveries == 1

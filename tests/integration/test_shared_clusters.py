@@ -1,4 +1,8 @@
-"""When the clusters behind `raftkv_cluster` stop: see tests/support/shared_clusters.py."""
+"""When the test suite's shared clusters, which stand behind the fixture `raftkv_cluster`, stop.
+
+`SharedClusters(idle_s)` keeps two clusters. `get(is_for_failover, nodes)` returns one of them, and starts it if
+necessary. `end_test` stops a cluster that the ending test has not used and that has been idle for `idle_s` seconds.
+"""
 
 import contextlib
 import math
@@ -19,11 +23,15 @@ def pid_of(cluster):
 @pytest.mark.parametrize(("idle_s", "is_kept"), [(0, False), (math.inf, True)])
 def test_only_a_cluster_that_has_been_idle_long_enough_stops(idle_s, is_kept):
     with contextlib.closing(SharedClusters(idle_s)) as clusters:
-        used, idle = pid_of(clusters.get(False, 1)), pid_of(clusters.get(True, 1))
+        # The first test uses both clusters, and the second only one.
+        used = pid_of(clusters.get(False, 1))
+        idle = pid_of(clusters.get(True, 1))
         clusters.end_test()
         assert pid_of(clusters.get(False, 1)) == used
         clusters.end_test()
-        assert (psutil.pid_exists(used), psutil.pid_exists(idle)) == (True, is_kept)
+        assert psutil.pid_exists(used) is True
+        assert psutil.pid_exists(idle) == is_kept
+        # A later test gets a new cluster if the idle one has stopped.
         later = pid_of(clusters.get(True, 1))
         assert (later == idle) == is_kept
     assert not psutil.pid_exists(used)

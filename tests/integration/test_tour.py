@@ -58,7 +58,8 @@ def test_five_nodes_keep_their_promises_through_failures():
 
 def a_lease_expires_and_fences_off_its_holder(client):
     with client.watch("workers/ada") as watch:
-        client.put("workers/ada", "alive", lease=client.grant_lease(2).id)  # nobody renews this lease
+        # Nobody renews this lease.
+        client.put("workers/ada", "alive", lease=client.grant_lease(2).id)
         assert [(event.kind, event.expired) for event in (watch.get(30), watch.get(30))] == [
             ("put", False),
             ("delete", True),
@@ -68,13 +69,14 @@ def a_lease_expires_and_fences_off_its_holder(client):
         stale_guard = first.guard()
     with client.lock("report") as second:
         assert second.fence > stale_guard.token
-        with pytest.raises(raftkv.LockLost):  # the nodes check the token, whatever its holder believes
+        # The nodes check the token, whatever its holder believes.
+        with pytest.raises(raftkv.LockLost):
             client.put("reports/latest", "from the former holder", guards=[stale_guard])
         client.put("reports/latest", "from the holder", guards=[second])
 
 
 def colors_at(cluster, names):
-    """Reads are linearizable: whichever node answers, it has every write that was acknowledged before."""
+    """Return the values that these nodes read. Reads are linearizable, so each has every acknowledged write."""
     colors = set()
     for name in names:
         with raftkv.Client(cluster.endpoint(name), timeout=30) as reader:
