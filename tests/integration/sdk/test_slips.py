@@ -296,7 +296,7 @@ def test_a_wrong_policy_is_named_before_the_first_failure(setting) -> None:
 
 
 def test_a_subclass_of_a_task_is_not_taken_for_a_slip(sync) -> None:
-    """The constructor's check for a dropped result must not warn about the call of `super().__init__`."""
+    """The call of `super().__init__` is a bare statement, like the slips above, but it must cause no warning."""
 
     class Task(blocking.LeaderTask):
         def __init__(self) -> None:

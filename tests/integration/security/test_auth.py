@@ -162,7 +162,7 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
 async def test_an_old_version_delays_the_first_user_and_cannot_return(first_release: Release) -> None:
     """No role can be added while one node runs the first release, which has no authentication.
 
-    Once authentication is on, that release refuses the data directory.
+    After the upgrade, that release refuses the data directory, whose Raft log then has a newer format.
     """
     old = first_release.command
     async with AsyncLocalCluster(2, command=old) as cluster:
