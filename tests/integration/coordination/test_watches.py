@@ -86,11 +86,13 @@ async def test_clients_that_never_read_cost_a_bounded_amount() -> None:
             await stream.create(key=b"k/", range_end=b"k0")
             await stream.read()
         await client.put("k/0", b"x" * 100_000)
-        before = (await cluster.status())[0].rss_bytes or 0
+        before = (await cluster.status())[0].rss_bytes
+        assert before
         # If each watch buffered its own copy of these values, they would take 8 GB.
         for number in range(400):
             await client.put(f"k/{number % 10}", b"%06d" % number + bytes(100_000))
-        after = (await cluster.status())[0].rss_bytes or 0
+        after = (await cluster.status())[0].rss_bytes
+        assert after
         assert after - before < 250_000_000, f"{before} -> {after}"
         for stream in streams[1:]:
             stream.call.cancel()
