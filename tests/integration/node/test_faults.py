@@ -246,7 +246,7 @@ def test_a_foreign_and_a_damaged_data_directory_are_refused(raftkv_fresh_cluster
     cluster.kill(name)
 
     # The node refuses to run under another name, and says whose data it is.
-    assert name in refusal(tmp_path, "--name=somebody", f"--data-dir={data}")
+    assert f"belongs to node {name!r}" in refusal(tmp_path, "--name=somebody", f"--data-dir={data}")
 
     # After a bit of its Raft log has flipped, it names the damaged database and the remedy.
     log = max((data / "log").glob("*.l*"), key=lambda path: path.stat().st_size)
