@@ -5,6 +5,7 @@ By default a node uses the LevelDB inside the package plyvel. With RAFTKV_LEVELD
 
 import re
 
+import psutil
 import pytest
 
 import raftkv
@@ -37,6 +38,10 @@ def test_a_killed_nodes_data_moves_between_the_bindings(tmp_path):
                 for number in range(30):
                     stored[f"k{turn * 20 + number}"] = value = f"{turn}" * 1000
                     client.put(f"k{turn * 20 + number}", value)
+            if choice == "system":
+                # The variable has had its effect: the process has not loaded plyvel's extension module.
+                mapped_files = psutil.Process(nodes.processes["n1"].pid).memory_maps()
+                assert not [each.path for each in mapped_files if "_plyvel" in each.path]
             nodes.kill("n1")
         # A node logs this warning if it cannot keep LevelDB from mapping its tables into memory.
         assert not facts(nodes, "n1", "tables_mapped")
