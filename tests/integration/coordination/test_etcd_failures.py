@@ -205,7 +205,7 @@ async def test_a_deletion_by_a_lease_is_told_as_a_deletion(client: AsyncClient) 
     assert event.previous.lease == lease.id
 
 
-async def test_progress_of_an_idle_watch_moves_on(client: AsyncClient) -> None:
+async def test_the_revision_of_a_watch_follows_the_events_that_were_read(client: AsyncClient) -> None:
     async with client.watch("idle", start_revision=1) as watch:
         await client.put("idle", "1")
         batch = await anext(aiter(watch.batches()))
