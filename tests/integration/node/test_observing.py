@@ -187,14 +187,14 @@ def spans(monkeypatch):
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("options", [{}, {"retry": None}], ids=["stream", "unary"])
-def test_one_trace_reaches_from_the_caller_to_the_disk(cluster, spans, role, options):
+def test_one_trace_reaches_from_the_caller_to_the_disk(three_nodes, spans, role, options):
     """A put inside a caller's span gives one trace, with spans of the SDK, the node `taker` and the leader.
 
     With `trace_ratio=0`, the second put, which has no parent span, gives none. No span has the key or the value.
     """
-    leader = cluster.wait_leader()
-    taker = leader if role == "leader" else next(name for name in cluster.names if name != leader)
-    with raftkv.Client(cluster.endpoint(taker), trace_ratio=0, timeout=60, **options) as client:
+    leader = three_nodes.wait_leader()
+    taker = leader if role == "leader" else next(name for name in three_nodes.names if name != leader)
+    with raftkv.Client(three_nodes.endpoint(taker), trace_ratio=0, timeout=60, **options) as client:
         with trace.get_tracer("shop").start_as_current_span("raftkv caller"):
             client.put("secret key", "secret value")
         client.put("not traced", "")
@@ -233,13 +233,13 @@ def test_what_is_sampled(node, spans):
         raftkv.Client(node, trace_ratio=2)
 
 
-def test_a_failed_call_is_in_the_log_under_its_trace_id(cluster, node, spans):
+def test_a_failed_call_is_in_the_log_under_its_trace_id(three_nodes, node, spans):
     with raftkv.Client(node, trace_ratio=1) as client, pytest.raises(raftkv.RaftkvError):
         # There is no such lease.
         client.put("k", "", lease=987)
     (span,) = spans()
     assert not span.status.is_ok
-    until(lambda: f'"trace_id":"{span.context.trace_id:032x}"' in cluster.log("n1").read_text())
+    until(lambda: f'"trace_id":"{span.context.trace_id:032x}"' in three_nodes.log("n1").read_text())
     # A malformed trace header does not fail a call.
     assert ask(node, "/v3/kv/put", {"key": "YQ=="}, headers={"traceparent": "nonsense"})[0] == 200
 
