@@ -62,9 +62,7 @@ class User:
         self.start("raftkv cluster down").wait(90)
 
     def type(self, line: str, *, fails: bool = False) -> str:
-        """Run a command line, assert that it exits as expected and shows no traceback or warning, and return its
-        output.
-        """
+        """Run a command line, assert its outcome and that it shows no traceback or warning, and return its output."""
         process = self.start(line, stdout=subprocess.PIPE)
         printed = process.communicate(timeout=90)[0]
         print(f"$ {line}\n{printed}")

@@ -5,7 +5,7 @@ The nodes are real processes. `release.command` runs the code of a release, and 
 
 `Callers` writes, reads, counts, watches and holds a lock during its block. When the block ends, it asserts that no call
 has failed, that every write was applied exactly once, that the watch has missed nothing, and that the lock was held
-throughout. These are the only assertions of the first two tests.
+throughout.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def test_a_node_that_was_away_gets_long_keys(raftkv_cluster_factory) -> None:
             client.put(key, f"{number}", lease=lease if number % 2 else 0)
         # These writes make the nodes compact their logs, so that a snapshot must be sent.
         for _ in range(30):
-            client.put("k", "v")  # the log is cut behind these, so that a snapshot must be sent
+            client.put("k", "v")
         client.delete(keys[4])
         assert client.get(keys[0], revision=first).text == "v"
     # The wait cannot go by health. The node is healthy at first, and then "not catching up" until it has the snapshot.

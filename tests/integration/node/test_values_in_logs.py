@@ -114,9 +114,7 @@ def test_a_marker_that_was_written_is_in_no_log(raftkv_cluster_factory: Factory)
 
 @pytest.mark.full
 def test_the_last_words_about_a_damaged_table_quote_no_key(raftkv_cluster_factory: Factory) -> None:
-    """A bit flips in a table whose keys all have the marker. The report of the damage has it neither as text nor as
-    hex.
-    """
+    """A bit flips in a table whose keys have the marker. The log has the marker neither as text nor in hex."""
     cluster = raftkv_cluster_factory(nodes=1, arguments=("--log-level", "debug"))
     marker = f"secret{secrets.token_hex(8)}"
     with raftkv.Client(cluster.endpoints, timeout=30) as client:

@@ -54,7 +54,8 @@ class Service:
         if self.values("Type") == ["oneshot"]:
             sys.exit(self.spawn("ExecStart").wait())
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.bind("")  # a free abstract address
+            # The empty name chooses a free abstract address.
+            manager.bind("")
             process = self.spawn("ExecStart", NOTIFY_SOCKET="@" + manager.getsockname()[1:].decode())
             self.pid_file.write_text(str(process.pid))
             manager.settimeout(100)
@@ -83,7 +84,7 @@ class Service:
 if __name__ == "__main__":
     verb, *units = (word for word in sys.argv[1:] if not word.startswith("--"))
     for unit in units:
-        if unit.endswith(".timer"):  # it never elapses
+        if unit.endswith(".timer"):
             assert (MACHINE / "etc/systemd/system" / unit).exists()
         else:
             getattr(Service(unit), verb)()

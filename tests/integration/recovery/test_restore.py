@@ -151,10 +151,10 @@ async def test_a_backup_moves_to_another_cluster_and_from_there_on(tmp_path: Pat
 
     The backup of that node is then restored in the same way. Each restore adds `BUMP` to the revision.
     """
-    async with AsyncLocalCluster(3) as token_in_backup, AsyncClient(token_in_backup.endpoints, timeout=30) as client:
+    async with AsyncLocalCluster(3) as first, AsyncClient(first.endpoints, timeout=30) as client:
         await client.put("a", "1")
         expected = await content(client)
-        revision = await save(token_in_backup, tmp_path / "backup-0")
+        revision = await save(first, tmp_path / "backup-0")
     for number in (1, 2):
         token = ("--initial-cluster-token", f"number {number}")
         free = ports.reserve_free(2, "127.0.0.1")

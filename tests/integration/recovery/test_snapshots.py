@@ -66,7 +66,8 @@ def disk_bytes(directory: Path) -> int:
     The ballast does not count: it grows to the size of the state at any time after the transfer, if there is room.
     """
     total = 0
-    for folder, _, names in os.walk(directory):  # unlike `rglob`, it skips a folder that was just deleted
+    # Unlike `rglob`, `os.walk` skips a folder that was just deleted.
+    for folder, _, names in os.walk(directory):
         for name in set(names) - {BALLAST_NAME}:
             with contextlib.suppress(FileNotFoundError):
                 total += Path(folder, name).stat().st_blocks * 512

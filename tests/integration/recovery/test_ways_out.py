@@ -128,10 +128,10 @@ def test_a_restore_takes_a_mount_point_and_refuses_a_full_disk(tmp_path: Path) -
     disk.mkdir()
 
     def restore(name: str, size: str, target: Path) -> tuple[int, str, str]:
-        """Restore onto a new tmpfs, and return the exit code, stdout and stderr. After a failure, stdout lists the
-        disk.
+        """Restore onto a new tmpfs, and return the exit code, stdout and stderr.
 
-        The disk ends with the command's namespace, so its content is copied to `tmp_path`.
+        After a failure, stdout lists what is left on the disk. The disk ends with the command's namespace, so its
+        content is copied to `tmp_path`.
         """
         kept = tmp_path / name if target == disk else tmp_path
         shell = ["unshare", "--map-root-user", "--mount", "sh", "-c", RESTORE_ON_A_NEW_DISK, "sh"]

@@ -139,7 +139,7 @@ async def test_discovery_does_not_lead_to_an_etcd_with_the_same_ids(tmp_path) ->
     url = "http://127.0.0.1:{}".format
     servers = []
     with contextlib.ExitStack() as stack:
-        for port, peer in zip(ports, peers, strict=True):  # as from one container image, on two published ports
+        for port, peer in zip(ports, peers, strict=True):
             flags = [f"--listen-client-urls={url(port)}", f"--advertise-client-urls={url(ports[0])}"]
             flags += [f"--listen-peer-urls={url(peer)}", f"--initial-advertise-peer-urls={url(peers[0])}"]
             flags += [f"--initial-cluster=default={url(peers[0])}", f"--data-dir={tmp_path / str(port)}"]

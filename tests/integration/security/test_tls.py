@@ -223,8 +223,9 @@ def test_a_bad_file_ends_the_start_before_anything_is_made(tmp_path, user):
     assert not (tmp_path / "n1").exists()
 
 
+# The test starts nine nodes, one after another.
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # it starts a dozen nodes, one after another
+@pytest.mark.timeout(300)
 def test_a_cluster_moves_to_tls_while_it_takes_writes(tmp_path):
     """A first rolling restart adds TLS beside plain text, and a second ends plain text. No write fails or repeats."""
     authority = Authority(tmp_path / "certificates")
