@@ -228,8 +228,10 @@ class AsyncLocalCluster:
             try:
                 for process in self._processes.values():
                     process.start()
-                # Wait for all nodes, so that one which has exited already is reported too.
-                await self._wait_healthy(list(self._processes.values()), timeout_s)
+                # `wait_healthy` leaves out a node that has already exited, which must fail the start too.
+                self._check_alive(self.names)
+                await self.wait_healthy(timeout_s=timeout_s)
+                self._check_alive(self.names)
                 return
             except BaseException as error:
                 has_port_conflict = is_new_cluster and isinstance(error, NodeExited) and self._has_port_conflict()
@@ -332,9 +334,7 @@ class AsyncLocalCluster:
         active_processes = [process for process in self._processes.values() if process.alive and not process.paused]
         if not active_processes:
             raise LocalClusterError("no node is running")
-        await self._wait_healthy(active_processes, timeout_s)
 
-    async def _wait_healthy(self, active_processes: list[NodeProcess], timeout_s: float) -> None:
         async def healthy() -> bool:
             # Check with TCP connects first, which are about 100 times cheaper than gRPC calls.
             if not await self._all_listening([process.name for process in active_processes]):
@@ -658,10 +658,14 @@ class AsyncLocalCluster:
         responses = await asyncio.gather(*(self._probes[name].status(timeout_s) for name in running))
         return dict.fromkeys(names) | dict(zip(running, responses, strict=True))
 
-    async def _all_listening(self, names: Sequence[str]) -> bool:
-        """Return whether all these nodes accept connections. Raise NodeExited if any has exited."""
+    def _check_alive(self, names: Sequence[str]) -> None:
+        """Raise NodeExited if any of these nodes has exited."""
         for name in names:
             self._processes[name].check_alive()
+
+    async def _all_listening(self, names: Sequence[str]) -> bool:
+        """Return whether all these nodes accept connections. Raise NodeExited if any has exited."""
+        self._check_alive(names)
         # Check one node at a time, because polling takes CPU time from the nodes that are starting.
         for name in names:
             if not await self._is_listening(name):

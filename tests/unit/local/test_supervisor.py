@@ -408,6 +408,22 @@ async def test_a_node_that_exits_before_the_first_check_is_reported_with_its_err
         await AsyncLocalCluster(1, command=(sys.executable, "-c", "raise SystemExit('the cause')")).start()
 
 
+async def test_a_start_waits_through_the_wait_healthy_of_a_subclass():
+    """The node never listens, so the start succeeds only if it uses the subclass's method. `bench work` needs that."""
+
+    class UnwatchedCluster(AsyncLocalCluster):
+        async def wait_healthy(self, *, timeout_s=30.0):
+            timeouts.append(timeout_s)
+
+    timeouts = []
+    cluster = UnwatchedCluster(1, command=(sys.executable, "-c", "import time; time.sleep(60)"))
+    try:
+        await cluster.start(timeout_s=0.1)
+    finally:
+        await cluster.close()
+    assert timeouts == [0.1]
+
+
 async def test_a_later_start_that_fails_names_the_log(tmp_path):
     async with AsyncLocalCluster(1, directory=tmp_path, command=STANDIN):
         pass
