@@ -51,21 +51,37 @@ SHARED = re.compile(r'scope="(module|session)"')
 PLUGIN = re.compile(r"\braftkv_(cluster|client|async_client)\b")
 SEVERAL_NODES = re.compile(r"\.(members|leader|wait_leader|followers)\(|cluster\.names|endpoints\[[-1-9]")
 COMMAND = re.compile(r'"-m", "raftkv"|\bcli\b')
+COMMENT = re.compile(r" *#")
 CLOCKS = {"monotonic", "perf_counter", "time"}
 SCHEDULING_MARKS = re.compile(r"pytest\.mark\.(slow|full|smoke|integration|timeout\(.*\))")
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class Part:
-    """A statement at the top level of a file. Each imported name is a part of its own."""
+    """A statement at the top level of a file. Each imported name is a part of its own.
+
+    `text` and `strings` leave out docstrings and lines of comment, because what they mention is not run.
+    """
 
     def __init__(self, path: Path, node: ast.stmt, file: list[str]) -> None:
         self.path, self.node = path, node
         self.is_import = isinstance(node, ast.Import | ast.ImportFrom)
         first = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
         self.lines = slice(first - 1, node.end_lineno)
-        self.text = ast.unparse(node) if self.is_import else "\n".join(file[self.lines])
         self.decorators = "\n".join(file[first - 1 : node.lineno - 1])
+        self._source = file[self.lines]
+
+    @functools.cached_property
+    def text(self) -> str:
+        if self.is_import:
+            return ast.unparse(self.node)
+        prose = {number for each in self._docstrings for number in range(each.lineno, each.end_lineno + 1)}
+        numbered = enumerate(self._source, self.lines.start + 1)
+        return "\n".join(line for number, line in numbered if number not in prose and not COMMENT.match(line))
+
+    @functools.cached_property
+    def _docstrings(self) -> list[ast.Constant]:
+        return [each.value for each in self.nodes if _is_docstring(each)]
 
     @functools.cached_property
     def nodes(self) -> list[ast.AST]:
@@ -87,7 +103,8 @@ class Part:
 
     @functools.cached_property
     def strings(self) -> list[str]:
-        return [each.value for each in self.nodes if isinstance(each, ast.Constant) and isinstance(each.value, str)]
+        constants = [each for each in self.nodes if isinstance(each, ast.Constant) and each not in self._docstrings]
+        return [each.value for each in constants if isinstance(each.value, str)]
 
     @functools.cached_property
     def attributes(self) -> list[ast.Attribute]:
@@ -96,6 +113,10 @@ class Part:
     @property
     def is_test(self) -> bool:
         return isinstance(self.node, Function) and self.node.name.startswith("test_")
+
+
+def _is_docstring(node: ast.AST) -> bool:
+    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
 
 
 def essence_of(tree: ast.Module) -> str:

@@ -77,6 +77,14 @@ def test_only_what_a_test_does_makes_it_another_one(tmp_path):
     assert verdict(tmp_path / "c", TEST, KIT.replace('"v"', '"w"')).fingerprint != original
 
 
+@pytest.mark.parametrize("words", ["raftkv.server.node", "127.0.0.1:1", "LocalCluster(3)", "cluster.kill('n1')"])
+def test_what_a_docstring_or_a_comment_mentions_leaves_no_test_out(tmp_path, words):
+    """As code, each of these `words` would leave the test out. Here they only explain the test and its helper."""
+    test = f'def test_it(raftkv_client):\n    """Unlike {words}."""\n    # Not {words}.\n    write(raftkv_client)\n'
+    kit = f'"""The kit does not use {words}."""\n{KIT}'
+    assert verdict(tmp_path, test, kit).left_out == ""
+
+
 def test_files_load_without_their_private_parts(tmp_path):
     """Private imports and the functions that use them are removed. A public name is imported from `raftkv` itself."""
     suite(tmp_path, TEST).remove_private_parts()
