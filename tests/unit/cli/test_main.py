@@ -181,10 +181,10 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     (tmp_path / "pem").write_text(PEM)
     assert resolve_tls_settings(["127.0.0.1:1"], given) is None
     assert resolve_tls_settings(["http://127.0.0.1:1"], given) is None
-    plain = resolve_tls_settings([SECURE], given)
-    assert plain is not None
-    assert plain.tls.ca is None
-    assert plain.environment == {}
+    by_scheme = resolve_tls_settings([SECURE], given)
+    assert by_scheme is not None
+    assert by_scheme.tls.ca is None
+    assert by_scheme.environment == {}
     flagged = resolve_tls_settings(["127.0.0.1:1"], {**given, "tls_cacert": "pem"})
     assert flagged is not None
     assert flagged.tls.ca == PEM.encode()
@@ -194,6 +194,7 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         "RAFTKV_ENDPOINTS": SECURE,
         "RAFTKV_CACERT": str(tmp_path / "pem"),
     }
+    # A variable, unlike a flag, is not given for this command alone, so with http:// it is ignored instead of refused.
     monkeypatch.setenv("ETCDCTL_CACERT", "pem")
     assert resolve_tls_settings(["127.0.0.1:1"], given) is not None
     assert resolve_tls_settings(["http://127.0.0.1:1"], given) is None
@@ -254,6 +255,7 @@ def test_a_flag_on_either_side_of_the_name_comes_before_the_variable(
     @group.command()
     @output_option
     def file(output: str | None) -> None:
+        # This command has no timeout, and prints the expected one only so that both commands share the assertion.
         click.echo(f"{resolve_output_format(output)} 1.0")
 
     variables = {"RAFTKV_OUTPUT": "table", "RAFTKV_TIMEOUT": "7s", "RAFTKV_ENDPOINTS": "127.0.0.1:1"}

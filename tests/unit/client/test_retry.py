@@ -2,7 +2,8 @@
 
 A `Fault` describes a failed attempt. Its `not_executed` says that the attempt certainly had no effect, its kind
 `is_final` if a retry would fail alike, and `retry_after_s` is the pause that the server asks for. `decide_retry`
-returns an action and a delay. A `policy` of None forbids retries, and a `remaining_s` of None means no deadline.
+returns an action and a delay, given the number of `attempts` so far and the `pause_s` that would precede a retry. A
+`policy` of None forbids retries, and a `remaining_s` of None means no deadline.
 """
 
 from __future__ import annotations
@@ -99,7 +100,10 @@ def test_backoff_never_shrinks(policy, backoff_count, chance):
 
 @given(st.integers(0, 10**6), st.none() | st.floats(0.001, 100), st.none() | st.floats(0.001, 1000), st.booleans())
 def test_an_attempt_never_outlives_the_call(attempts, attempt_s, remaining_s, can_fail_over):
-    """An attempt's timeout fits into the call's remaining time, and is all of it if there is no other node to try."""
+    """An attempt's timeout fits into the call's remaining time, and is all of it if there is no other node to try.
+
+    `attempt_s` is the timeout of the first attempt, which doubles with each further one.
+    """
     limit_s = attempt_timeout_s(attempts, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
     if remaining_s is not None:
         assert limit_s is not None

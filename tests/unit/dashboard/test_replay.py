@@ -1,7 +1,8 @@
 """A replay draws each node and fault as it was at that moment, not as it is when the election ends.
 
 The dashboard's `ClusterView` is real. The tests fake its clock, the nodes' reports and events, and the news from a
-local cluster's supervisor. A `NodeEvent` is (time in seconds, node, kind, term).
+local cluster's supervisor. A `NodeEvent` is (time in seconds, node, kind, term). Every fake report says "follower", so
+a node is drawn as leader only because of its events.
 """
 
 from __future__ import annotations
@@ -117,6 +118,7 @@ def test_a_node_is_away_until_it_returns(page: SimulatedDashboard, process: str)
     page.watch_until(20)
     page.elect()
     assert page.scene(0) == {"a": "leader", "b": "follower", "c": process, "d": "follower"}
+    # The dashboard learns a second late that a is down, and dates that back to its last report.
     assert page.scene(10) == page.scene(13.5) == {"a": "down", "b": "follower", "c": process, "d": "follower"}
     assert page.scene(18) == {"a": "down", "b": "follower", "c": process, "d": process}
     assert page.scene(20) == {"a": "down", "b": "leader", "c": "follower", "d": process}
@@ -176,5 +178,7 @@ def test_a_page_that_is_opened_afterwards_claims_only_what_the_events_prove(page
     page.lose_leader()
     page.elect()
     assert page.scene(0)["a"] == "leader"
+    # A follower counts as up from the start only if it has events both before and during the replay. d has only an
+    # earlier one, and c only its vote.
     assert page.scene(15) == {"a": "silent", "b": "follower", "c": "silent", "d": "silent"}
     assert page.scene(20) == {"a": "silent", "b": "leader", "c": "follower", "d": "silent"}

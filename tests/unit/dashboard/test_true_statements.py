@@ -38,7 +38,8 @@ def story_with(*more: NodeEvent, has_load: bool = False) -> Story:
 
     `has_load` says that the dashboard's own load was writing throughout.
     """
-    story = build_story(2, sorted([*ELECTION, *more], key=lambda each: each.at), {}, [], lambda *_: has_load)
+    events = sorted([*ELECTION, *more], key=lambda each: each.at)
+    story = build_story(2, events, sightings={}, faults=[], had_load=lambda *_: has_load)
     assert story is not None
     return story
 
@@ -67,6 +68,9 @@ def test_one_revision_is_not_both_the_last_and_the_first_write() -> None:
     # An older node reports an inherited write as its first one.
     story = story_with(KILL, *writes(9.99, 10.02, first_revision=7))
     assert not [text for text in texts(story) if text.startswith("First write")]
+    # A write with a later revision does get such a step.
+    story = story_with(KILL, *writes(9.99, 10.02, first_revision=8))
+    assert len([text for text in texts(story) if text.startswith("First write")]) == 1
 
 
 def test_the_old_leader_may_have_written_more_than_was_reported() -> None:
@@ -107,6 +111,7 @@ def test_a_silence_begins_with_the_last_message_and_not_with_an_unrelated_fault(
 
 
 def test_the_votes_of_a_large_cluster_are_one_step() -> None:
+    """c and d elect b. The vote of e comes after b has won, and is left out."""
     votes = [NodeEvent(at, name, "vote_granted", 2, peer="b") for at, name in ((10.013, "d"), (10.02, "e"))]
     assert [text for text in texts(story_with(*votes)) if "votes for" in text] == ["d votes for b, after c"]
 
@@ -142,7 +147,11 @@ def test_a_node_does_not_call_an_inherited_write_the_first(
 
 
 def test_lag_counts_the_missing_entries_even_if_none_is_committed() -> None:
-    """The lesson has the logs of figure 7 of the Raft paper, with n1 as the leader. No log is repaired yet."""
+    """`play(name, seed)` simulates a *lesson*, a scripted scenario of the playground. No log is repaired yet.
+
+    This lesson has the logs of figure 7 of the Raft paper, with n1 as the leader. Its six followers lack entries, have
+    extra ones, or both. A follower's lag is the number of the leader's entries after their common prefix.
+    """
     run = play("log-repair", 1)
     (at,) = [step["at"] for step in run["steps"] if step["text"].startswith("n4 and n5 refuse")]
     nodes = {state["name"]: state for when, state in run["states"] if when <= at}

@@ -3,13 +3,20 @@
 During a first period of 20 heartbeats, a follower uses the configured random timeout. After that it suspects its
 leader, and sets `leader` to 0, after twice (`MARGIN`) the longest recent silence, but no sooner than after three
 heartbeat intervals (`SHORTEST`). The part of a silence beyond `SHORTEST` counts double, and the result is capped at
-`TIMEOUTS_MAX` configured timeouts. A silence that outlasts the timeout is an *interruption*. It counts only if it
-nearly caused an election, or while at least three of them have occurred within a minute.
+`TIMEOUTS_MAX` configured timeouts.
 
-`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
-delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. `recorded()` is such a
-cluster of three, led by node 1. It has committed the command "first", and has the data directory (*store*) of each
-voter on record.
+A silence that outlasts the timeout is an *interruption*. Whether it raises the timeout depends on its kind:
+
+- It counts like any silence if it nearly caused an election. That is so if it ended less than a heartbeat interval
+  after the timeout, or if the follower saw a majority suspect the leader, which then stayed in office.
+- Any other short one counts only while three have occurred within a minute. One that deposes the leader counts as two.
+- A long one, which reaches the configured timeout and twice the learned one, is ignored if no majority suspected the
+  leader. A silence of twice both timeouts is always ignored.
+
+`Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `work` completes the nodes' writes, and
+leaves their messages in `wire`. `settle` also delivers all messages without letting time pass, and `tick`, `elect` and
+`propose` end with it. `recorded(size=3, config=FAST)` is such a cluster, led by node 1, that has the ID of each voter's
+data directory (*store*) on record. `store.renewed(77)` is a copy of a store, with the new ID 77.
 
 `Weather()` is a cluster with production's settings, which node 1 has led for 4 s. A `SECOND` has 100 ticks, heartbeats
 are 5 ticks apart, and the configured timeout is 40. `cut(these, those, ticks)` holds messages back, `stalled_until`
@@ -51,7 +58,10 @@ def silence_until_doubt(cluster: Cluster, follower: SteppedRaft) -> int:
 
 
 def led(ticks: int, seed: int = 0) -> tuple[Cluster, SteppedRaft]:
-    """Return a cluster that node 1 has led for `ticks`, and a follower that has just heard from it."""
+    """Return a cluster that node 1 has led for `ticks`, and the follower node 2.
+
+    `ticks` must be a multiple of the heartbeat interval, so that the follower has just heard from the leader.
+    """
     cluster = Cluster(3, config=SLOW, seed=seed)
     cluster.elect(1)
     cluster.tick(ticks)
@@ -128,6 +138,7 @@ def test_a_wrong_suspicion_changes_nothing() -> None:
     cluster.heal()
     cluster.tick(SLOW.heartbeat_ticks)
     assert {(node.raft.term, node.raft.leader) for node in cluster} == {(1, 1)}
+    # A single interruption that no majority has shared does not count.
     assert silence_until_doubt(cluster, follower) == SHORTEST
 
 
@@ -167,7 +178,11 @@ FAILOVER_TICKS = 25
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize(("ticks", "times"), [(21, 2), (35, 2), (50, 5), (300, 3)])
 def test_an_outage_of_a_minority_teaches_no_timeout(size, ticks, times) -> None:
-    """Each minority in turn is cut off for `ticks`, `times` over. No election follows, and failover stays quick."""
+    """Each minority in turn is cut off for `ticks`, `times` over. No election follows, and failover stays quick.
+
+    The interruptions of 21 and 35 ticks are short, but each follower has only two of them. Those of 50 and 300 ticks
+    recur, but are long, and no majority suspects the leader.
+    """
     weather = Weather(size)
     for minority in times * ([[2], [3]] if size == 3 else [[2, 3], [4, 5]]):
         weather.cut(minority, set(weather.cluster.nodes) - set(minority), ticks)
@@ -179,7 +194,10 @@ def test_an_outage_of_a_minority_teaches_no_timeout(size, ticks, times) -> None:
 @pytest.mark.parametrize("ticks", [25, 60, 100, 140])
 @pytest.mark.parametrize("cut_off", [[1], [1, 2, 3]])
 def test_an_outage_of_the_leader_or_of_all_teaches_no_timeout(ticks, cut_off) -> None:
-    """The nodes `cut_off` lose all their links once, for `ticks`. A leader is soon back, and failover stays quick."""
+    """The nodes `cut_off` lose all their links once, for `ticks`. A leader is soon back, and failover stays quick.
+
+    Even if the interruption deposes the leader and so counts as two, it stays below the three that raise the timeout.
+    """
     weather = Weather()
     weather.cut(cut_off, [1, 2, 3], ticks)
     weather.run(ticks + FAILOVER_TICKS)
@@ -210,6 +228,7 @@ def test_a_leader_that_returns_during_the_pre_vote_gets_more_time() -> None:
         follower.raft.tick()
     follower.raft.step(3, PreVote(2, follower.raft.log.last, 1))
     hear_after(follower, SHORTEST)
+    # The timeout is twice the sum of the silence and its excess over `SHORTEST`.
     assert silence_until_doubt(cluster, follower) == 6 * SHORTEST
 
 
@@ -223,6 +242,7 @@ def test_leaders_that_keep_pausing_are_soon_left_in_office(ticks) -> None:
     for _ in range(25):
         weather.stalled_until[weather.cluster.leader().id] = weather.now + ticks
         weather.run(2 * SECOND)
+    # It takes about four elections until enough nodes have learned the pause. The other two are a margin.
     assert weather.elections <= 6
 
 
@@ -244,29 +264,34 @@ def test_a_follower_answers_its_own_leader_that_has_stepped_down(kind, is_copy) 
 
 
 def test_the_delayed_pre_vote_that_elected_the_leader_does_not_depose_it() -> None:
+    """The leader's request is for the current term, so it does not show that the leader has stepped down."""
     _, follower = led(0)
     follower.raft.step(1, PreVote(follower.raft.term, 0, 0))
     assert follower.raft.leader == 1
 
 
 def test_a_sole_voter_keeps_its_own_election_when_its_former_leader_asks_for_a_vote() -> None:
-    """The request makes node 2, now the only voter, campaign at once.
+    """Node 2 has become the only voter, and still follows node 1, which now asks for its vote in the next term.
 
-    Handling the rest of it must not end that campaign.
+    The request shows that node 1 has stepped down, so node 2 campaigns at once. It must then drop the request, whose
+    term is no longer newer than its own, instead of becoming a follower in that term.
     """
-    cluster = recorded(2, replace(FAST, campaign_jitter_ticks=0))
+    cluster = recorded(size=2, config=replace(FAST, campaign_jitter_ticks=0))
     raft = cluster[2].raft
     raft.conf = replace(raft.conf, voters=(2,), learners=(1,))
-    # With a copied data directory, the node campaigns in a much later term than the request's.
+    # Node 2 now runs on a copy of its store. A copy campaigns 1,000 terms ahead, to avoid the terms of its original.
     raft.adopt_store(raft.store.renewed(77))
     raft.step(1, Vote(raft.term + 1, raft.log.last, raft.term), cluster[1].store)
+    # The node leads only once its own vote is on disk, and the test completes no write.
     assert raft.role is Role.CANDIDATE
 
 
 @pytest.mark.parametrize(("seconds_in_office", "stays"), [(5, True), (61, False)])
 def test_a_new_leader_bears_the_silences_that_it_has_seen_as_a_follower(seconds_in_office, stays) -> None:
-    """For its first minute, a leader waits for a quorum as long as its learned timeout, here 126
-    ticks instead of 40.
+    """For its first minute, a leader waits for a quorum as long as its learned timeout, instead of the configured 40.
+
+    Node 2 has seen silences of up to 39 ticks, so it has learned 2 * (39 + 24) = 126 ticks. It becomes leader and is
+    cut off. After 60 ticks it still leads only if it is new, and after 160 ticks it has stepped down in either case.
     """
     weather = Weather()
     raft = weather.cluster[2].raft

@@ -2,13 +2,14 @@
 
 The server reports such evidence, a refused connection for example, by `raft.leader_unreachable(leader)`. The voters
 then campaign one after another, in an order that rotates with the term. A node's `candidacy.campaign_delay` is the
-number of ticks until its turn, or -1 if no campaign is scheduled.
+number of ticks until its turn, or -1 if no campaign is scheduled. A voter that lets another candidate go first raises
+that delay to at least `pre_vote_resend_ticks` (3).
 
 `Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
 delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. Most tests use
 `RaftConfig()`, with a heartbeat every 5 ticks and an election timeout of 40. `raft.step(sender, message)` injects a
 message, and `raft.ready()` takes what the node wants to write, send and apply. `Vote` and `PreVote` take (term, last
-index, last term).
+index, last term). The settings `FAST` have a heartbeat on every tick and an election timeout of 10.
 """
 
 from __future__ import annotations
@@ -74,6 +75,7 @@ def test_a_late_answer_to_a_pre_vote_goes_by_the_store_of_its_sender() -> None:
     The voter must look at the directory (store) that sent the request, and not at that of the latest message.
     """
     config = RaftConfig(campaign_jitter_ticks=0)
+    # With `founding`, the cluster goes through its bootstrap, which registers each voter's store in `conf.stores`.
     cluster = Cluster(3, config=config, founding=True)
     cluster.wait_leader()
     cluster.tick(20)
@@ -187,6 +189,7 @@ def test_a_campaign_takes_the_place_of_the_one_that_was_scheduled(follower: int,
     """A node that campaigns before its turn does not campaign a second time when the turn comes."""
     cluster = Cluster(3, config=replace(FAST, pre_vote=pre_vote, campaign_jitter_ticks=0))
     cluster.elect(1)
+    # All links are cut, so no campaign gets an answer.
     cluster.cut()
     node = cluster[follower]
     node.raft.leader_unreachable(1)

@@ -1,8 +1,12 @@
 """What a `JobGroup` keeps across a change of leader, with a real node in virtual time.
 
-The processes of a group elect one leader. The leader publishes its jobs, stores a state for each job under
-`group.key(job)`, and records runs with `begin` and `end`. `Jobs` is the operator's view, in which the job "a" of the
-group "g" is called "g/a". `virtual.start()` starts the node, and `virtual.client()` returns a client of it.
+The processes of a group elect one leader. `resign` leaves that election, and `campaign` joins it again. The leader
+publishes its jobs, stores a state for each job under `group.key(job)`, and records runs in the background with `begin`
+and `end`. `virtual.start()` starts the node, and `virtual.client()` returns a client of it.
+
+`Jobs` is the operator's view, in which the job "a" of the group "g" is called "g/a", and a slash within a job's name is
+written %2F. A job's `runner` is the `owner` of the leading process, and `standby` lists the other candidates. `running`
+is the current run, `history` lists the recorded runs, and `attention` says what is wrong with the job, or is None.
 """
 
 import asyncio
@@ -35,6 +39,10 @@ async def job_where(client, name, condition):
 
 
 async def test_each_change_of_a_state_is_reported_once_even_across_terms(virtual):
+    """`changed_states` returns what has changed since its last result, with None for a deleted state.
+
+    A process that does not lead gets no result. When it leads again, it gets only the changes that it has missed.
+    """
     await virtual.start()
     async with virtual.client() as client, JobGroup(client, "g") as group:
 
@@ -62,7 +70,8 @@ async def test_each_change_of_a_state_is_reported_once_even_across_terms(virtual
 async def test_only_running_jobs_stay_reserved(virtual, caplog):
     """A leader that resigns keeps its running jobs reserved, so that its successor does not start them again.
 
-    A reservation ends when the run ends, or when its process leaves the group.
+    `reserved(job)` counts the runs that former leaders are still finishing. A reservation ends when the run ends, or
+    when its process leaves the group.
     """
     await virtual.start()
     async with virtual.client() as client, JobGroup(client, "g", owner="old") as old:
@@ -73,7 +82,7 @@ async def test_only_running_jobs_stay_reserved(virtual, caplog):
         async with JobGroup(client, "g", owner="new") as new:
             await old.resign("it is exiting")
             await leading(new)
-            # The reservation must last for longer than the TTL of a lease.
+            # The reservation must outlast the TTL of the group's leases, which is 10 s.
             await asyncio.sleep(25)
             assert new.reserved("long/job") == 1
             assert new.reserved("short") == 0
@@ -87,6 +96,7 @@ async def test_only_running_jobs_stay_reserved(virtual, caplog):
             old.end(long)
             await eventually(lambda: not new.reserved("long/job"))
             assert [run.outcome for run in (await Jobs(client).get("g/long%2Fjob")).history] == ["succeeded"]
+            # The old process stands by again, and its last run stays reserved until it leaves the group.
             await old.campaign()
             await job_where(client, "g/short", lambda job: job.standby == ("old",))
             assert new.reserved("endless") == 1
@@ -107,6 +117,7 @@ async def test_an_old_version_keeps_what_only_the_new_one_knows(virtual):
             await leading(new)
             new.publish(dict.fromkeys(("charge", "gone", "expired"), DAILY))
             for job in ("charge", "gone", "expired"):
+                # The claim stores the job's first state. The revision 0 requires that the job has no state yet.
                 assert await new.claim(job, 0, "state")
             new.end(new.begin("charge", datetime.now(UTC)))
             await job_where(client, "g/charge", bool)
@@ -156,7 +167,12 @@ async def test_the_writes_of_a_takeover_are_paced(virtual):
 
 
 async def test_a_late_run_is_recorded_although_the_cleanup_of_its_leadership_was_cancelled(virtual):
-    """The leadership is lost in an outage, and its task is cancelled again while it stops the records' writers."""
+    """A run that ends after its leadership is recorded by a background task, which first waits for the cleanup.
+
+    The loss of the leadership cancels the leader's task, whose cleanup then stops the writers of the job records. Here
+    a second cancellation interrupts that cleanup. The cleanup must still signal its end, or the background task would
+    wait for ever and the run's outcome would never be stored.
+    """
     [node] = await virtual.start()
     async with virtual.client() as client, JobGroup(client, "g", ttl=5) as group:
         await leading(group)
@@ -169,10 +185,16 @@ async def test_a_late_run_is_recorded_although_the_cleanup_of_its_leadership_was
         node.loop.stall(10)
         # This record cannot be written, so the cleanup has a writer to wait for.
         group.publish({"report": DAILY, "other": DAILY})
-        await group._term.leadership.lost.wait()
-        while group._term is not None:  # noqa: ASYNC110 - the cleanup lasts only a few iterations
+        # `_term` is the state of the current leadership. The cleanup sets it to None first, then waits for the writers,
+        # and finally sets the event `over`.
+        term = group._term
+        await term.leadership.lost.wait()
+        while group._term is not None:  # noqa: ASYNC110 - the cleanup begins within a few iterations
             await asyncio.sleep(0)
+        # The cleanup has begun but not ended, so the cancellation interrupts it.
+        assert not term.over.is_set()
         leader.cancel()
         group.end(run)
+        # The node thaws during this time.
         await asyncio.sleep(30)
         assert [run.outcome for run in (await Jobs(client).get("g/report")).history] == ["succeeded"]

@@ -2,23 +2,35 @@
 
 tests/sim/test_operator.py plays whole clusters. This file has the cases that the simulation does not reach.
 
-A *store* is the random ID of a data directory, and the membership keeps each voter's store *on record*. A *history*
-identifies one bootstrap or restore. A node is *unbound* (`History()`) until it adopts a history's ID, `origin` is the
-hash of the backup that it began with, and `LEGACY` is the history of versions that had none. A *rival* is a peer of
-another history. A history that meets an earlier one that still runs is *superseded*, and never serves again. A node is
-a *latecomer* if its cluster was formed without its store. Two logs have *forked* if their committed entries conflict.
+Nodes *greet* each other when they open a stream, to find out whether their data belongs together:
+
+    store      The random ID of a data directory. The membership keeps each voter's store *on record*.
+    history    The identity of one bootstrap or restore. A node is *unbound* (`History()`) until it adopts a history's
+               ID. `origin` is the hash of the restored backup, if any. Versions without histories leave `LEGACY`.
+    rival      A peer of another history. A history that meets an earlier one that has a leader is *superseded*, and
+               never serves again.
+    founder    A voter that must take part in the bootstrap. When the bootstrap is complete, the cluster is *formed*.
 
 `node(history, conf, index)` returns a real check, a real Raft, and a fake host that lists the names of its `calls`. By
 default this is node 1 of cluster 5, with store 10, the history `OURS`, a log up to index 10 in term 1, and no leader.
 `OTHER` began later than `OURS`. In the membership `FORMED`, the voters 1, 2 and 3 have the stores 10, 20 and 30 on
-record. In `FORMING` the bootstrap is unfinished, nothing is on record, and nodes 1 and 2 are the founders.
+record. In `FORMING` nothing is on record yet, and nodes 1 and 2 are the founders. `recorded()` is a cluster of three
+real Raft nodes in memory, led by node 1, with all stores on record.
 
-`hello(store=20, history=OURS, ...)` is the greeting of a peer that agrees with such a node. Its `yours` is what the
+`hello(store=20, history=OURS, ...)` is the greeting of a peer that agrees with a default node. Its `yours` is what the
 peer has on record for node 1: `Promise(10)` by default, and `Promise()` for nothing. `check.admit(peer, greeting)`
 returns a `PeerCaller` for an admitted stream, or a `GreetingRefusal`. `check.screen` says whether a message on that
-stream may be handled, and `check.standing` is the status that the node reports to operators.
+stream may be handled, and `check.refused_by` reports that a peer has refused this node's own stream.
 
-`recorded()` is a cluster of three real Raft nodes in memory, led by node 1, with all stores on record.
+`check.standing` is the status that the node reports to operators:
+
+    GOOD                      Nothing is wrong.
+    BESIDE_RUNNING_CLUSTER    The node does not serve, because a cluster of another history runs.
+    BESIDE_OTHER_DATA         The node does not serve, because a peer has conflicting data and neither has a leader.
+    AHEAD_OF_CLUSTER          The node has committed entries that the leader lacks.
+    WITHHOLDS_VOTE            A peer has committed entries that the node lacks, so it votes only for nodes with them.
+    UNRECORDED                Another store is on record for the node, so its votes do not count.
+    REMOVED                   The node is not a member.
 """
 
 from __future__ import annotations
@@ -70,7 +82,10 @@ from tests.unit.replica.admission_checks import (
     ("feature", "level"), [("has_had_restrictions", RESTRICTIONS_LEVEL), ("has_had_rollback", ROLLBACK_LEVEL)]
 )
 def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: str, level: int) -> None:
-    """A peer below a feature's level is admitted until the cluster has used that feature."""
+    """A peer below a feature's level is admitted until the cluster has used that feature.
+
+    A version's *feature level* is a number that says which kinds of log entries it understands.
+    """
     check, _, host = node(LEGACY)
     older = hello(history=None, level=level - 1)
     assert isinstance(check.admit(2, older), PeerCaller)
@@ -90,14 +105,21 @@ def test_the_first_version_is_refused_once_stores_are_on_record() -> None:
 
 @pytest.mark.parametrize(("store", "yours", "is_admitted"), [(20, 99, True), (21, 10, True), (21, 99, False)])
 def test_an_older_version_is_foreign_only_if_no_record_ties_it_to_this_node(store, yours, is_admitted) -> None:
-    """A peer that names no history is admitted if its store is on record here (20), or it has ours on record (10)."""
+    """A peer that names no history is admitted if its store is on record here (20), or it has ours on record (10).
+
+    The feature level 3 stands for an older version that already records stores.
+    """
     answer = node()[0].admit(2, hello(store, None, level=3, yours=Promise(yours)))
     assert isinstance(answer, PeerCaller) == is_admitted
 
 
 @pytest.mark.parametrize(("last", "is_admitted"), [(0, True), (1, False), (4, False), (5, True)])
 def test_an_older_version_is_foreign_if_its_log_ends_before_this_history_began(last, is_admitted) -> None:
-    """This history was restored at index 5, so each of its logs is empty or reaches that far. No record decides."""
+    """This history was restored at index 5 (`base`), so each of its logs is empty or reaches that far.
+
+    The peer runs an older version (feature level 3) that names no history. Neither node has the other's store on
+    record, so only the peer's `last` index decides.
+    """
     check, _, _ = node(replace(OURS, base=5))
     answer = check.admit(2, hello(21, None, level=3, yours=Promise(), last=last, applied=last))
     assert isinstance(answer, PeerCaller) == is_admitted
@@ -108,7 +130,8 @@ def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() ->
     upgraded, _, _ = node(LEGACY)
     assert isinstance(upgraded.admit(2, hello()), PeerCaller)
     assert upgraded.history == OURS
-    # Until then its peers refuse it, but they do not take it for an earlier cluster to which they must give way.
+    # Until then its peers refuse it, because the IDs differ. But it has them on record, so they do not take it for an
+    # earlier cluster to which they must give way.
     peer, _, _ = node()
     assert isinstance(peer.admit(2, hello(history=LEGACY, leader=4)), GreetingRefusal)
     assert peer.history == OURS
@@ -116,12 +139,14 @@ def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() ->
 
 
 def test_a_node_that_joined_under_an_older_leader_is_no_earlier_history() -> None:
-    """Node 4 has the history `LEGACY` and a leader, but it has this node on record, so it belongs
-    to the same cluster.
+    """Node 4 has the history `LEGACY` and a leader, but it has this node on record, so it belongs to the same cluster.
+
+    It is refused until it has adopted the ID of this history, but it does not supersede this history.
     """
     check, _, _ = node()
     # Node 4 greets before the leader does, and is further ahead than this node.
-    check.admit(4, hello(40, LEGACY, leader=2, applied=12, last=12))
+    answer = check.admit(4, hello(40, LEGACY, leader=2, applied=12, last=12))
+    assert isinstance(answer, GreetingRefusal)
     assert check.history == OURS
     assert check.standing == standing.GOOD
 
@@ -138,9 +163,10 @@ def test_the_records_say_which_history_was_first_even_if_the_clocks_do_not() -> 
 
 
 def test_a_node_that_has_returned_from_a_second_cluster_does_not_prove_that_one_earlier() -> None:
-    """A latecomer has left the later history `OTHER` for `OURS`.
+    """A node has left the later history `OTHER` for `OURS`, which was formed without its store.
 
-    Its record in `OTHER` is no evidence, so the clocks decide.
+    Such a *latecomer* cannot have begun `OURS`, so its record in `OTHER` does not show that `OTHER` came first. The
+    clocks decide, on both sides.
     """
     returned, _, _ = node(replace(OURS, is_latecomer=True))
     returned.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
@@ -151,10 +177,14 @@ def test_a_node_that_has_returned_from_a_second_cluster_does_not_prove_that_one_
 
 
 def test_an_unrelated_cluster_that_dials_a_reused_address_changes_nothing() -> None:
+    """The peer has an earlier history and a leader, but another cluster ID, and neither node has the other on record.
+
+    `rejoins` would allow this node to give up its data for a related cluster.
+    """
     check, _, host = node(OTHER, rejoins=True)
     refusal = check.admit(4, hello(40, cluster_id=6, leader=4, yours=Promise()))
     assert "cluster ID mismatch" in refusal.reason
-    # The check has only read from its host. It has saved nothing and has not started over, despite `rejoins`.
+    # The only call of the host is `term_starts`, which reads. The check has saved nothing and has not started over.
     assert check.standing == standing.GOOD
     assert set(host.calls) == {"term_starts"}
 
@@ -182,14 +212,16 @@ def test_no_vote_is_given_before_every_running_voter_could_say_what_it_knows() -
     check, raft, _ = node()
     candidate = check.admit(2, hello())
     vote = Vote(2, 10, 1, transfer=False)
+    # A trusted peer's messages would bypass `screen`.
     assert not check.trusts(candidate)
     assert not check.screen(candidate, vote)
     assert check.screen(candidate, Heartbeat(2, 0, 1))
     witness = check.admit(3, hello(30, last=12, committed=EntryMark(12, 1)))
     assert check.screen(candidate, vote) is True
     assert raft.commit_floor == (1, 12)
+    # A node that is gone blocks no election.
     check.closed(witness)
-    assert raft.commit_floor == (0, 0), "a node that is gone blocks no election"
+    assert raft.commit_floor == (0, 0)
 
 
 def test_only_a_peer_that_knows_more_can_say_that_a_node_was_removed() -> None:
@@ -220,12 +252,17 @@ def test_the_history_at_a_start() -> None:
 
 
 def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() -> None:
-    """The leader of term 1 finds a fork if a peer has an entry of that term with other content, or beyond its log."""
+    """Two logs have *forked* if their committed entries conflict, which a rolled-back disk can cause.
+
+    The leader of term 1 finds a fork if a peer has an entry of that term with other content, or beyond its log. A
+    greeting has the *mark* (index, term and checksum) of the peer's newest committed entry and of its last entry.
+    """
     cluster = recorded()
     own = mark_of(cluster[1].raft.log, cluster.propose("x"))
-    evidence = Evidence(cluster[1].raft, lambda: ())
+    evidence = Evidence(cluster[1].raft, compacted_term_starts=lambda: ())
     for field in ("committed", "newest"):
         assert not evidence.has_forked_from(hello(**{field: own}))
+        # Checksums are always odd, so adding 2 gives another valid one.
         assert evidence.has_forked_from(hello(**{field: own._replace(checksum=own.checksum + 2)}))
         assert evidence.has_forked_from(hello(**{field: own._replace(log_index=99)}))
         # A peer in a later term may rightly have entries that this leader lacks.
@@ -237,20 +274,27 @@ def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() ->
     [((16, 4), True), ((16, 3), False), ((16, 2), True), ((10, 2), False), ((163, 5), True), ((164, 5), False)],
 )
 def test_a_fork_shows_in_a_compacted_stretch_of_any_other_term(committed: tuple[int, int], has_forked: bool) -> None:
-    """The log is compacted up to index 200, but the node remembers that term 2 ends at 10, term 3
-    at 163, and term 5 follows.
+    """The log is compacted up to index 200, but the node remembers where its terms begin.
 
-    `committed` is the (index, term) of a peer's newest committed entry.
+    Term 2 ends at index 10, term 3 covers 11 to 163, and term 5 begins at 164. `committed` is the (index, term) of a
+    peer's newest committed entry. The logs have forked if this node had another term at that index.
     """
     log = SimLog(FORMED)
     log.install(SnapshotMeta(200, 5, FORMED), HardState(5, 0, 200), "state-1")
     raft = Raft(1, RaftConfig(), log, 200, random.Random(1), Store(10))
-    evidence = Evidence(raft, lambda: (TermStart(11, 3, 1, 2), TermStart(164, 5, 1, 3)))
+    starts = (
+        TermStart(log_index=11, term=3, checksum=1, previous_term=2),
+        TermStart(log_index=164, term=5, checksum=1, previous_term=3),
+    )
+    evidence = Evidence(raft, compacted_term_starts=lambda: starts)
     assert evidence.has_forked_from(hello(committed=EntryMark(*committed))) == has_forked
 
 
 def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None:
-    """The corruption check does not count a voter with a new disk, which would only repeat the leader's state."""
+    """The corruption check does not count a voter with a new disk, which would only repeat the leader's state.
+
+    That check compares the replicas' hashes, and `RaftView` is its access to Raft.
+    """
     cluster = recorded()
     view = RaftView(cluster[1].raft)
     assert list(view.voters_on_record()) == [1, 2, 3]
@@ -344,6 +388,10 @@ def test_a_greeting_says_what_the_node_holds() -> None:
 
 
 def test_an_open_stream_ends_when_its_store_turns_out_to_have_forked() -> None:
+    """Node 2 refuses this node because their committed entries conflict.
+
+    This node then ends the stream of node 2, and refuses a new one. `check.callers` holds the admitted streams.
+    """
     check, _, host = node()
     forked = check.admit(2, hello())
     other = check.admit(3, hello(30))
@@ -365,6 +413,7 @@ def test_an_open_stream_ends_when_this_node_is_bound_to_another_history() -> Non
 
 
 def test_all_streams_end_when_the_history_is_superseded() -> None:
+    """Node 3 reports that the common history is superseded. This node drops all peers, and may no longer lead."""
     check, raft, _ = node()
     check.admit(2, hello())
     assert "out of service" in check.admit(3, hello(30, replace(OURS, is_superseded=True))).reason
@@ -497,6 +546,7 @@ def test_an_emptied_node_that_was_cut_off_waits_for_a_leader_before_it_advises_a
 
 
 def test_a_node_is_removed_while_a_peer_says_so_and_no_leader_says_otherwise() -> None:
+    """The status REMOVED ends when the refusing peer accepts the node after all, or when a leader is heard."""
     check, raft, _ = node()
     check.refused_by(2, GreetingRefusal("", Verdict.REMOVED, hello()))
     assert check.standing == standing.REMOVED
@@ -595,24 +645,31 @@ def test_only_a_leader_of_this_term_or_a_later_one_binds_a_node() -> None:
 
 
 def test_the_term_starts_of_a_snapshot_are_kept_once_it_is_accepted_and_as_far_as_it_reaches() -> None:
-    """A snapshot's sender says that terms begin at the indexes 3, 20 and 21.
+    """A node remembers where each term begins, so that it can detect forks in a compacted log.
 
-    The snapshot ends at 20, so two are kept.
+    A snapshot's sender says that terms begin at the indexes 3, 20 and 21. The snapshot ends at 20, so two are kept.
     """
     check, raft, host = node()
     saved = []
-    starts = (TermStart(3, 1, 1, 0), TermStart(20, 2, 1, 1), TermStart(21, 3, 1, 2))
+    starts = (
+        TermStart(log_index=3, term=1, checksum=1, previous_term=0),
+        TermStart(log_index=20, term=2, checksum=1, previous_term=1),
+        TermStart(log_index=21, term=3, checksum=1, previous_term=2),
+    )
     host.save_term_starts = saved.append
     # An older version sends no term starts with its snapshot, so nothing is saved.
-    check.on_event(RaftEvent("snapshot_accepted", 1, 2, 2, ""))
-    assert check.check_call(2, hello(term=3, term_starts=starts), is_snapshot=True) is None
-    check.on_event(RaftEvent("leader_changed", 1, 2, 0, ""))
+    check.on_event(RaftEvent("snapshot_accepted", term=1, leader=2, peer=2))
+    # `check_call` checks the greeting that precedes a snapshot, and has no objection to it.
+    refusal = check.check_call(2, hello(term=3, term_starts=starts), is_snapshot=True)
+    assert refusal is None
+    # Neither that greeting nor an unrelated event of Raft saves the starts.
+    check.on_event(RaftEvent("leader_changed", term=1, leader=2))
     assert saved == []
     raft.step(2, InstallSnapshot(3, SnapshotMeta(20, 2, FORMED)), Store(20))
     for event in raft.ready().events:
         check.on_event(event)
     assert saved == [list(starts[:2])]
-    # The node passes all of them on with a snapshot of its own, and only the last in an ordinary greeting.
+    # The node passes both kept starts on with a snapshot of its own, and only the later one in an ordinary greeting.
     assert check.greeting(2, with_snapshot=True).term_starts == starts[:2]
     assert check.greeting(2).term_starts == starts[1:2]
 
@@ -646,21 +703,25 @@ def test_a_conflict_with_a_follower_ends_its_stream_and_one_with_the_leader_this
     ],
 )
 def test_an_unbound_node_can_share_a_log_only_if_it_is_empty_or_has_the_same_backup(one, other, excludes) -> None:
+    """`excludes` says that nodes of two histories can never share a log. The ID of a bound history is 7 or 8 here."""
     assert one.excludes(other) == other.excludes(one) == excludes
 
 
 @pytest.mark.parametrize("has_met_the_cluster", [False, True])
 def test_a_bound_node_stores_that_the_cluster_was_formed_without_it_only_if_it_was(has_met_the_cluster: bool) -> None:
-    """A peer of a formed cluster with store 11 on record for this node makes it a latecomer, which may not lead."""
+    """A peer of a formed cluster has store 11 on record for this node, so the cluster was formed without store 10.
+
+    That makes the node a *latecomer*, which is barred from leading. An unbound peer proves nothing of the kind.
+    """
     check, raft, _ = node(OURS, FORMING, index=0)
     check.admit(2, hello(yours=Promise(11)) if has_met_the_cluster else unbound_hello())
     assert check.history.is_latecomer == raft.is_barred == has_met_the_cluster
 
 
 def test_a_member_is_reported_as_readmitted_only_when_the_change_was_proposed() -> None:
-    """`readmit` demotes a voter to a learner until it has caught up.
+    """The corruption check's `readmit` demotes a voter to a learner until it has caught up.
 
-    Raft refuses a second change while one is pending.
+    Raft refuses a second change while one is pending, so node 3 is neither demoted nor reported.
     """
     cluster = recorded()
     readmitted = []
@@ -672,7 +733,8 @@ def test_a_member_is_reported_as_readmitted_only_when_the_change_was_proposed() 
     assert readmitted == [2]
     assert list(view.joining_learners()) == [2]
     assert list(view.voters()) == [1, 3]
-    assert all(RaftView(each.raft).can_rebuild() for each in cluster), "a learner is repaired too"
+    # Each node, including the learner, may replace a corrupt state by starting empty, because stores are on record.
+    assert all(RaftView(each.raft).can_rebuild() for each in cluster)
     assert [RaftView(each.raft).is_leader for each in cluster] == [True, False, False]
 
 
@@ -735,12 +797,14 @@ EMPTY = {"has_data": False, "is_formed": False}
 @pytest.mark.parametrize(
     ("own", "rival", "other", "said", "gives_way"),
     [
+        # The rival has data.
         (OURS, 3, OTHER, {"leader": 3}, True),
         (OURS, 3, OTHER, {"is_formed": False}, True),
         (OURS, 3, OTHER, {}, False),
         (OURS, 3, OTHER, {"leader": 3, "cluster_id": 6}, False),
         (OURS, 3, replace(OTHER, is_superseded=True), {"is_formed": False}, False),
         (replace(OURS, origin=43), 3, OTHER, {"leader": 3}, False),
+        # The rival is empty too.
         (OURS, 2, OTHER, EMPTY, True),
         (OTHER, 2, OURS, EMPTY, False),
         (OURS, 3, OTHER, EMPTY, False),
@@ -753,8 +817,15 @@ EMPTY = {"has_data": False, "is_formed": False}
 def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(own, rival, other, said, gives_way):
     """This node has the history `own` but no data, and meets the node `rival` with the history `other`.
 
-    `said` overrides fields of the rival's greeting, which by default has data. Between two empty attempts, a founder's
-    beats that of another node, and then the higher history ID wins. `OTHER` has a higher ID than `OURS`.
+    `said` overrides fields of the rival's greeting, which by default is formed and has data, but has no leader.
+
+    A rival with data prevails if it has a leader. It also prevails if it is not formed yet, because its log then
+    already holds the entry that completes its bootstrap. A formed rival without a leader does not, because its cluster
+    may have lost its majority for good. Nor does a rival prevail that has another cluster ID, is superseded, or lacks
+    this node's backup.
+
+    Between two empty attempts, that of a founder (node 1 or 2) beats that of another node, and then the higher history
+    ID wins. `OTHER` has a higher ID than `OURS`.
     """
     check, _, host = node(own, FORMING, index=0)
     check.admit(rival, hello(10 * rival, other, yours=Promise(), **said))
@@ -762,10 +833,18 @@ def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(o
 
 
 def test_of_two_histories_that_nothing_tells_apart_neither_gives_way() -> None:
-    """Older versions began both histories, so they have no times, and each has the other's node on record."""
+    """Older versions began both histories, so they have no times, and each has the other's node on record.
+
+    Both are `LEGACY`, so only the other cluster ID shows that the peer is a rival.
+    """
+    rival = hello(21, LEGACY, cluster_id=6, leader=2, yours=Promise(99))
     check, _, _ = node(LEGACY)
-    check.admit(2, hello(21, LEGACY, cluster_id=6, leader=2, yours=Promise(99)))
+    check.admit(2, rival)
     assert not check.history.is_superseded
+    # A history with a time counts as the later one, and does give way to the same rival.
+    later, _, _ = node(OURS)
+    later.admit(2, rival)
+    assert later.history.is_superseded
 
 
 def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
@@ -774,8 +853,10 @@ def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
 
 @pytest.mark.parametrize(("is_latecomer", "origin"), [(True, 0), (False, 43)])
 def test_a_founder_gives_way_to_an_empty_attempt_only_among_equals(is_latecomer: bool, origin: int) -> None:
-    """An empty founder with a higher history ID does not win if this node is a latecomer, or if
-    their backups differ.
+    """An empty founder with a higher history ID normally wins, as in the table above.
+
+    It does not win if their backups differ, or if this node is a latecomer, which knows that a cluster was already
+    formed without it.
     """
     check, _, host = node(replace(OURS, is_latecomer=is_latecomer), FORMING, index=0)
     check.admit(2, hello(20, replace(OTHER, origin=origin), yours=Promise(), **EMPTY))

@@ -71,6 +71,7 @@ def test_reads_of_a_dropped_round_join_the_next_one_in_order(rounds: Rounds) -> 
 
 
 def test_a_late_answer_is_ignored(rounds: Rounds) -> None:
+    """`cancel_round` gives up the round in flight. Its read joins the next one, and only that one's outcome counts."""
     rounds.reads.add("a")
     (first,) = rounds.begin()
     rounds.reads.cancel_round()

@@ -5,7 +5,7 @@ status of the rejection, or None.
 
 `client_of` starts a real server on loopback with `echo_check` as the check for ECHO, which sends each message back. It
 connects a plain h2 client. `client.until` reads until a condition holds, and `client.of` returns the events of one
-kind. `message(n)` is a gRPC message of n zero bytes.
+kind. `head(path, *more)` returns the request headers of a call, and `message(n)` is a gRPC message of n zero bytes.
 """
 
 from __future__ import annotations

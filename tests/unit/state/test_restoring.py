@@ -209,6 +209,7 @@ def test_the_history_is_taken_out_by_the_sweep() -> None:
     before = new.machine.hash_kv(0)
     new.sweep()
     assert new.machine.hash_kv(0) == before
+    # The records of revisions lie under the prefix b"r", whose range ends at b"s".
     assert [key for key, _ in new.store.iterate(RECORD_PREFIX, b"s")] != []
     stored = [key[1:] for key, _ in new.store.iterate(RECORD_PREFIX, b"s")]
     assert stored == [place for place, _ in new.machine.reader().records(new.machine.revision)]
@@ -258,9 +259,11 @@ def test_a_store_without_a_state_is_refused() -> None:
     with pytest.raises(StateDamaged, match="no record"):
         convert_for_new_cluster(MemoryStore(), BUMP_MIN)
     with pytest.raises(StateDamaged, match="no record"):
+        # This store has the entry of a live key, but no header.
         summarize([(b"ca", b"")])
     store = MemoryStore()
-    store.write([(STATE_KEY, b"\x63" + StateHeader(1, 1, 1, -1, 0).encode()[1:])], ())
+    header = StateHeader(applied_index=1, applied_term=1, revision=1, compact_revision=-1, rolling_hash=0)
+    store.write([(STATE_KEY, b"\x63" + header.encode()[1:])], ())
     with pytest.raises(StateDamaged, match="not in format 2"):
         convert_for_new_cluster(store, BUMP_MIN)
 
@@ -281,6 +284,7 @@ def handed_out(kv: Driver, seed: int) -> tuple[set[int], set[int]]:
     revisions = set[int]()
     sessions = set[int]()
     for number in range(30):
+        # `Ops` generates requests that are valid or nearly valid, from the random choices of a seeded `Chooser`.
         ops = Ops(Chooser(seed + number))
         ops.revision, ops.compact_revision = kv.machine.revision, kv.machine.compact_revision
         before = kv.machine.revision
@@ -305,8 +309,9 @@ def test_nothing_is_given_out_twice(before: int, lost: int, after: int) -> None:
     new_revisions, new_sessions = handed_out(new, after)
     assert old_revisions.isdisjoint(new_revisions)
     assert old_sessions.isdisjoint(new_sessions)
+    # A restarting node can load the new cluster's state without an error.
     StateMachine(new.store)
-    # Every key is still readable, whatever was under way at the time of the backup.
+    # The new cluster still takes a write, and a read of all keys succeeds and shows it.
     revision = new.machine.revision
     response = new.txn([], [op(PutRequest(key=b"z"))])
     assert response.header.revision == revision + 1

@@ -151,6 +151,7 @@ def test_a_lease_with_many_keys_is_checked_in_the_store(kv: Driver) -> None:
 def test_the_format_changes_with_the_first_restriction() -> None:
     """The new format keeps out older versions, which would ignore quotas. Commands without effect leave the old one."""
     kv = Driver()
+    # Authentication is off already, and cannot be enabled without a root user. The quota does not exist.
     kv.apply(AuthChange(disable={}), AuthChange(enable={}), QuotaDeleteRequest(prefix=b"a"))
     assert read_state_header(kv.store).state_format == STATE_FORMAT
     kv.apply(QuotaSetRequest(prefix=b"a", max_keys=1))
@@ -159,6 +160,7 @@ def test_the_format_changes_with_the_first_restriction() -> None:
 
 def test_a_restored_state_has_the_users_but_not_their_logins(kv: Driver) -> None:
     old = log_in(kv, "a")
+    # A restore converts the state, and raises its revision by at least `BUMP_MIN`.
     convert_for_new_cluster(kv.store, BUMP_MIN)
     kv = Driver(kv.store)
     assert kv.machine.has_had_restrictions
@@ -262,6 +264,7 @@ def test_replicas_agree_however_they_apply(kv: Driver, seed: int, monkeypatch: p
     at_once = StateMachine(MemoryStore())
     store = MemoryStore()
     results = at_once.apply_many(kv.entries)
+    # The fast path returns the first command that it leaves to the general path. This replacement leaves them all.
     with patch.object(machines, "apply_plain_puts", lambda commands, *_: next(commands, None)):
         assert [StateMachine(store).apply(*entry) for entry in kv.entries] == results
     assert list(kv.machine.dump()) == list(at_once.dump()) == list(StateMachine(store).dump())

@@ -32,7 +32,10 @@ def directory(tmp_path: Path) -> Path:
 
 
 def claimed(directory: Path, *, new: bool = False) -> store_identity.ClaimedIdentity:
-    """Read the directory's identity as a starting node does. `new` says that the log has just been created."""
+    """Read the directory's identity as a starting node does. `new` says that the log has just been created.
+
+    `batch` is the number of the log's last write, and 0 stands for a log without any.
+    """
     return claim(directory, directory / "mark", new=new, batch=0)
 
 
@@ -76,7 +79,8 @@ def test_a_copied_log_gives_the_store_a_new_id(directory: Path) -> None:
     "content",
     [
         *(None, b"", b"{", b"[]", b"1", b'{"store": "x"}', b'{"store": "1"}', pytest.param(b"[" * 100_000, id="deep")),
-        # The file of an older version has no checksum.
+        # The file of an older version has no checksum. These have a negative id, an origin beyond 64 bits, and an
+        # infinite birth time.
         b'{"store": "-1", "origins": [], "born": [0, 0]}',
         b'{"store": "1", "origins": ["10000000000000000"], "born": [0, 0]}',
         b'{"store": "1", "origins": [], "born": [1e999, 0]}',
@@ -148,6 +152,7 @@ def test_a_new_log_does_not_inherit_the_identity_of_the_old_one(directory: Path)
 
 
 def test_a_store_that_lost_something_is_another_one(directory: Path) -> None:
+    """A node calls `assign_new_id` when it learns that its store lacks acknowledged writes. The new id is durable."""
     first = claimed(directory, new=True).store
     second = assign_new_id(directory, directory / "mark", first)
     assert second.origins == (first.id,)

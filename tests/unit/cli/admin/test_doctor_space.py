@@ -44,7 +44,7 @@ async def test_the_keys_of_recipes_are_recognized(virtual, prefix_of, advice):
     a real recipe's prefix, and its result goes to doctor.
     """
     # The recipes need a client, and the client needs the address of a member. The member is never started.
-    virtual.add(1, 1)
+    virtual.add(number=1, founders=1)
     largest = LargestFolders()
     async with virtual.client() as client:
         largest.add(prefix_of(client) + b"1", 100)

@@ -1,8 +1,8 @@
 """A follower finds out that the leader's process is gone, because the leader's port refuses connections.
 
 `is_process_gone(address, has_open_stream)` returns False if it has no proof within PROBE_MAX_S (0.1 s). Tests that
-expect a proof raise that limit, because a busy machine may stand still for longer. `own_port` returns a port on which
-nothing listens, and SECOND_IP is another loopback address.
+expect a proof from a real socket raise that limit, because a busy machine may stand still for longer. `own_port`
+returns a port on which nothing listens, and SECOND_IP is another loopback address.
 """
 
 from __future__ import annotations
@@ -129,12 +129,12 @@ class FakeFollower:
         self.gone: list[int] = []
         peers = SimpleNamespace(is_connected=lambda _: self.is_connected, address=lambda _: self.address)
         self.probe = LeaderProbe(
-            cast("Any", self.raft),
-            cast("Any", peers),
-            IncomingStreams(),
-            self.spawn,
-            lambda: self.is_stopping,
-            self.gone.append,
+            raft=cast("Any", self.raft),
+            peers=cast("Any", peers),
+            incoming=IncomingStreams(),
+            spawn=self.spawn,
+            is_stopping=lambda: self.is_stopping,
+            on_gone=self.gone.append,
         )
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:

@@ -1,6 +1,7 @@
 """A logged exception names its place in the code, and contains nothing that a client has sent.
 
-The message of an exception is logged only if its type is known to hold no client data. SECRET stands for such data.
+The message of an exception is logged only if its type is known to hold no client data. OSError and RuntimeError are
+such types, but KeyError and ValueError are not. SECRET stands for client data.
 """
 
 from __future__ import annotations
@@ -107,6 +108,7 @@ def test_no_way_into_the_log_shows_what_a_request_held(form: str, loop: str, deb
     assert "node_failed" in done.stderr
     assert "doomed" in done.stderr
     assert "worker" in done.stderr
+    # Most of the ways raise a KeyError, whose type is logged although its message is not.
     assert done.stderr.count("KeyError") >= 4
     if form == "json":
         lines = [json.loads(line) for line in done.stderr.splitlines()]
@@ -140,6 +142,7 @@ def test_the_place_is_that_in_our_own_code() -> None:
     """The location of an exception is its innermost frame in raftkv, here a function that was given None."""
     fault = caught(lambda: validate.check_put(None, None))  # type: ignore[arg-type]
     assert location_of(fault).startswith("raftkv/state/validate.py:")
+    # `check_put` passes the request on to `_check_put`, which fails.
     assert location_of(fault).endswith(" _check_put")
     assert location_of(ValueError("never raised")) == ""
 

@@ -1,14 +1,17 @@
 """The watch hub against a model, and its limits on memory and time.
 
 Every watch must get exactly the events of its range from its start on, in order and with whole revisions, or be told
-the compact revision (rules W1 to W7). A watch whose buffer is full falls behind, and later catches up from the history.
-While writes arrive, the hub pauses for PAUSE_S after each SLICE_BYTES of history.
+the compact revision. A watch whose buffer is full falls behind, and later catches up from the history, which the hub
+reads in *chunks* of about 64 KiB. While writes arrive, the hub pauses for PAUSE_S after each SLICE_BYTES of history.
 
 `SteppedHub` is the real hub on a real state machine at revision 1. `apply` applies one log entry. `steps.step` runs one
 callback of the fake loop, `run_job` runs one read of the fake threads, and `settle` runs both until nothing is left.
-`install` replaces the state by a snapshot of itself. A `CheckingStream` is a client's stream with a buffer of
-`bytes_max`, whose watches get the IDs 0, 1, 2 and so on. Its `read` fills `responses`, `events` by watch ID, and
-`compacted`, the compact revision of each cancelled watch.
+A backlog of up to `loop_revisions_max` revisions (4 by default) is read on the loop, and a longer one in a thread.
+`install` replaces the state by a snapshot of itself, and `faults` lists the hub's fatal errors.
+
+A `CheckingStream` is a client's stream with a buffer of `bytes_max` (1 MiB by default), whose watches get the IDs 0, 1,
+2 and so on. Its `read(n)` takes n responses from the buffer, or all by default. It fills `responses`, `events` by watch
+ID, and `compacted`, the compact revision of each cancelled watch.
 """
 
 from __future__ import annotations
@@ -138,6 +141,11 @@ def matches(event: Event, watch: Watcher, options: dict[str, bool]) -> bool:
 @given(st.lists(moves, max_size=60), st.sampled_from([1, 60, 300]), st.sampled_from([0, 0, 1, 5, 12]))
 @settings(max_examples=500, deadline=None)
 def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: int, cost_max: int) -> None:
+    """Run a random script of writes, compactions, watches and reads, and check it with `check_watches`.
+
+    `bytes_max` is the size of the small buffers. A `cost_max` other than 0 replaces the hub's limits on the work of one
+    step.
+    """
     with pytest.MonkeyPatch.context() as patch:
         if cost_max:
             # With these low limits, small revisions take the paths that are meant for very large ones.
@@ -151,7 +159,7 @@ def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: in
 def check_watches(script: list[tuple[str, Any]], bytes_max: int) -> None:
     """Play the script, let all clients read to the end, and compare each watch's events with all that happened."""
     node = SteppedHub()
-    # The first client is slow and has hardly any room; the last one reads nothing before the end.
+    # The first and the last client have hardly any room, so their watches fall behind.
     clients = [CheckingStream(node, bytes_max), CheckingStream(node), CheckingStream(node, bytes_max)]
     expected: list[Expected] = []
     past: list[Event] = []
@@ -176,14 +184,15 @@ def check_watches(script: list[tuple[str, Any]], bytes_max: int) -> None:
         watch = each.client.watches[each.watch_id]
         seen = client.events[each.watch_id]
         wanted = [e for e in past if e.kv.mod_revision >= each.start and matches(e, watch, each.options)]
-        # The events seen are the first ones of those wanted (W1, W2, W3, W6).
+        # The events seen are the first ones of those wanted: from the start revision on, in order, once, and without
+        # gaps.
         for event, want in zip(seen, wanted, strict=False):
             assert event.type == want.type
             assert event.kv == want.kv
             if each.options["prev_kv"] and event.HasField("prev_kv"):
                 assert event.prev_kv == want.prev_kv
             elif each.options["prev_kv"] and want.HasField("prev_kv"):
-                # A previous value may be missing only if it is compacted (W7).
+                # A previous value may be missing only if it is compacted.
                 assert event.kv.mod_revision - 1 < node.machine.compact_revision
             assert each.options["prev_kv"] or not event.HasField("prev_kv")
         assert len(seen) <= len(wanted)
@@ -198,10 +207,17 @@ def check_watches(script: list[tuple[str, Any]], bytes_max: int) -> None:
             assert node.hub.is_up_to_date(watch) or each.start > node.machine.revision + 1
 
 
+def watcher_of(start: bytes, stop: bytes | None) -> Watcher:
+    """Return a watch of the keys in [start, stop), which belongs to no hub."""
+    sink = CheckingStream(SteppedHub()).buffer
+    return Watcher(sink, start, stop, start_revision=0, prev_kv=False, filters=(False, False))
+
+
 @given(st.sampled_from(RANGES), st.sampled_from([*KEYS, b"a\xff0", b"zz", b"\xff", b"\0"]))
 def test_the_matcher_finds_the_watches_of_a_key(pair: tuple[bytes, bytes], key: bytes) -> None:
+    """A `Matcher` indexes watches by range. `watched_predicate()` is its quick test of whether a key has any watch."""
     start, stop = key_interval(*pair)
-    watch = Watcher(CheckingStream(SteppedHub()).buffer, start, stop, 0, False, (False, False))
+    watch = watcher_of(start, stop)
     matcher = Matcher((watch,))
     inside = start <= key and (stop is None or key < stop)
     assert list(matcher.match(key)) == ([watch] if inside else [])
@@ -213,9 +229,8 @@ def test_the_matcher_finds_the_watches_of_a_key(pair: tuple[bytes, bytes], key: 
 
 @given(st.lists(st.sampled_from(RANGES), max_size=5), st.sampled_from([*KEYS, b"a\xff0", b"zz"]))
 def test_many_ranges(pairs: list[tuple[bytes, bytes]], key: bytes) -> None:
-    watches = [
-        Watcher(CheckingStream(SteppedHub()).buffer, *key_interval(*pair), 0, False, (False, False)) for pair in pairs
-    ]
+    """Among several ranges, which may overlap or be equal, the matcher finds each watch of a key exactly once."""
+    watches = [watcher_of(*key_interval(*pair)) for pair in pairs]
     matcher = Matcher(watches)
     expected = [watch for watch in watches if watch.key <= key and (watch.stop is None or key < watch.stop)]
     assert set(matcher.match(key)) == set(expected)
@@ -246,6 +261,7 @@ def test_a_client_that_does_not_read_costs_its_buffer_and_misses_nothing() -> No
     for number in range(1000):
         node.put(b"k", b"%04d" % number + bytes(1000))
         node.settle()
+        # The buffer may exceed its limit by one event of about 1 kB.
         assert client.buffer.bytes < 12_000
     for _ in range(1000):
         client.read(1)
@@ -311,8 +327,9 @@ def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once(
 ) -> None:
     """Two hundred watches catch up on the same 52 kB. Without pauses, they would keep puts waiting.
 
-    Over gRPC, shared events count only a sixteenth of their size. The gateway converts them for each stream, so they
-    count in full.
+    Over gRPC, events that watches share count only a sixteenth of their size, so a slice holds `sharing` times as much.
+    The gateway converts them for each stream, so they count in full. A `response_cost` above 1 marks a stream as the
+    gateway's.
     """
     node = SteppedHub(loop_revisions_max=1_000)
     for number in range(50):
@@ -325,11 +342,12 @@ def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once(
     while node.steps.now < begun + 0.08:
         node.put(b"other")
         node.steps.run(0.001)
+        # One slice follows each pause. One more precedes the first pause, and another is a margin.
         slices = (node.steps.now - begun) / PAUSE_S + 2
-        assert node.hub.buffered_bytes <= slices * (sharing * SLICE_BYTES + 52_000), (
-            "no more than a slice, and what the last gets"
-        )
-    assert node.hub.buffered_bytes > 0.08 / PAUSE_S * sharing * SLICE_BYTES / 2, "and not much less"
+        # A slice may run over by the 52 kB of the watch that it serves last.
+        assert node.hub.buffered_bytes <= slices * (sharing * SLICE_BYTES + 52_000)
+    # The hub has delivered at least half of what the pauses allow, and has not finished.
+    assert node.hub.buffered_bytes > 0.08 / PAUSE_S * sharing * SLICE_BYTES / 2
     assert node.hub.behind_count
     # The writes have stopped, so the pauses end.
     node.steps.run(BUSY_AFTER_WRITE_S + 2 * PAUSE_S)
@@ -357,20 +375,30 @@ def test_the_longer_a_watch_is_unsynced_the_shorter_are_the_pauses() -> None:
     now += 2 * PAUSE_HALVES_EVERY_S
     assert pause_s() == pytest.approx(PAUSE_S / 4)
     now += 5_000 * PAUSE_HALVES_EVERY_S
-    assert pause_s() == 0.0, "after a week"
+    # After a week, no pause is left.
+    assert pause_s() == 0.0
+    # Once all watches have caught up, the next backlog begins with the full pause.
     pacer.set_any_unsynced(False)
     assert pause_s() == pytest.approx(PAUSE_S)
+    # Less than a slice causes no pause.
     pacer.count_delivered(SLICE_BYTES - 1)
     now += 1
     pacer.end_step()
-    assert pacer.pause_s() == 0.0, "no slice yet"
+    assert pacer.pause_s() == 0.0
 
 
 def test_a_watch_that_has_nearly_caught_up_does_not_wait_for_those_far_behind() -> None:
+    """Twenty watches are far behind in a history of 2,000 revisions, and one lacks only the last four.
+
+    Most chunks begin at the oldest revision that a watch needs, so the hub passes over the history from its beginning.
+    But every second chunk is reserved for watches with a much shorter backlog, if there are any. And some chunks go to
+    the watch that has waited longest, or among equals to the one with the shortest backlog.
+    """
     node = SteppedHub(loop_revisions_max=64)
     for number in range(2_000):
         node.put(b"k", b"%04d" % number + bytes(1000))
     far = [CheckingStream(node) for _ in range(20)]
+    # The starts are 70 revisions apart, which is a little more than one chunk holds.
     for number, client in enumerate(far):
         client.watch(b"k", start_revision=2 + 70 * number)
     near = CheckingStream(node)
@@ -382,17 +410,22 @@ def test_a_watch_that_has_nearly_caught_up_does_not_wait_for_those_far_behind() 
         node.run_job()
     near.read()
     assert len(near.events[0]) > 4
-    turns = 0
-    while node.hub.behind_count:
+
+    def serve_far_watches() -> None:
         for client in far:
             client.read()
         node.steps.step()
         node.run_job()
-        turns += 1
-        ahead = [client.watches[0].next_revision for client in far]
-        if turns == 100:
-            assert ahead[0] > 2
-            assert ahead[-1] > 2 + 70 * 19, "the shortest backlog has had a turn before the pass reaches it"
+
+    # A hundred steps take the pass only part of the way to the start of the last far watch.
+    for _ in range(100):
+        serve_far_watches()
+    last_start = 2 + 70 * 19
+    assert 2 < far[0].watches[0].next_revision < last_start
+    # That watch has got a chunk all the same.
+    assert far[-1].watches[0].next_revision > last_start
+    while node.hub.behind_count:
+        serve_far_watches()
     for number, client in enumerate(far):
         client.read()
         assert len(client.events[0]) == 2_000 + 4 - 70 * number
@@ -432,7 +465,8 @@ def test_many_changes_for_many_watches_are_delivered_in_steps(monkeypatch: pytes
     bystander = idle.watch(b"b")
     node.apply(DeleteRangeRequest(key=b"a/", range_end=b"a0"))
     assert not node.hub.buffered_bytes
-    assert not node.hub.is_up_to_date(bystander), "a progress report could overtake changes"
+    # No watch counts as up to date meanwhile, because a progress report could overtake the changes.
+    assert not node.hub.is_up_to_date(bystander)
     sizes = [0]
     while node.steps.step() or node.jobs:
         node.run_job()
@@ -483,15 +517,20 @@ def test_a_large_change_waits_for_room_and_holds_up_no_other_watch() -> None:
     assert len(waiting.events[0]) == 1
 
 
-def test_a_stream_that_holds_the_room_is_preempted() -> None:
-    """The hub calls `_make_room`, which ends stalled streams, even if the answer cannot be yes at once."""
+def test_the_hub_asks_for_room_even_for_a_response_that_must_wait() -> None:
+    """A real node's `_make_room` frees memory by ending stalled streams, so the hub must call it whatever the result.
+
+    Here a fake records the requested size, and agrees. The hub has a second condition of its own: the response and the
+    bytes by which all buffers exceed BUFFERED_BYTES_MAX (16 MiB) must together fit into `_revision_bytes_max`.
+    """
     node = SteppedHub()
     asked = []
     node.hub._revision_bytes_max = 32 << 20
     node.hub.buffered_bytes = 60 << 20
     node.hub._make_room = lambda size: asked.append(size) or True
-    assert not node.hub._has_room(1 << 20)
-    # The buffers exceed their limit of 16 MiB by 44 MiB, and the new response takes 1 MiB.
+    has_room = node.hub._has_room(1 << 20)
+    # The excess of 44 MiB and the response of 1 MiB make 45 MiB, which is more than 32 MiB.
+    assert not has_room
     assert asked == [45 << 20]
 
 
@@ -511,7 +550,10 @@ def test_a_revision_beyond_the_response_limit_cancels_only_the_watches_that_it_i
 
 
 def test_history_comes_in_responses_of_bounded_size() -> None:
-    """So gRPC holds little for each stream. A revision is never split."""
+    """Small responses keep gRPC from holding much memory for each stream.
+
+    A response is full at RESPONSE_BYTES_MAX, but may run over, because the three events of a revision are never split.
+    """
     node = SteppedHub()
     for _ in range(20):
         puts = [PutRequest(key=b"%d" % number, value=bytes(RESPONSE_BYTES_MAX // 5)) for number in range(3)]
@@ -541,6 +583,7 @@ def test_later_changes_join_a_response_that_is_not_sent_yet() -> None:
     client.read()
     assert [len(response.events) for response in client.responses] == [5]
     assert client.responses[0].header.revision == 6
+    # A large event fills its response, so the next event begins another one.
     node.put(b"k", bytes(RESPONSE_BYTES_MAX))
     node.put(b"k")
     client.read()
@@ -576,7 +619,7 @@ async def test_a_client_that_only_asks_waits_for_room() -> None:
     waiting = asyncio.ensure_future(client.buffer.wait_for_capacity())
     await asyncio.sleep(0.01)
     assert not waiting.done()
-    for _ in range(8):
+    while client.buffer.bytes:
         client.buffer.pop()
     await asyncio.wait_for(waiting, 20)
     for _ in range(20):
@@ -589,11 +632,15 @@ async def test_a_client_that_only_asks_waits_for_room() -> None:
 
 
 def test_the_hub_reports_its_first_watch_and_the_end_of_the_last() -> None:
+    """`node.watched` lists the hub's reports of whether it has any watch.
+
+    A `Listener` holds watches for code inside the node, and removes them when its block ends.
+    """
     node = SteppedHub()
     sink = Listener(node.hub)
     with sink:
-        sink.add(b"a", None, 0)
-        sink.add(b"b", None, 0)
+        sink.add(b"a", stop=None, start_revision=0)
+        sink.add(b"b", stop=None, start_revision=0)
         assert node.watched == [True]
     assert node.watched == [True, False]
 
@@ -605,6 +652,7 @@ def test_a_jump_of_the_revision_cancels_watches_that_are_up_to_date_or_ahead() -
     client.watch(b"a")
     # This client has seen revisions that the cluster has lost.
     client.watch(b"a", start_revision=500)
+    # This applies the log entry that orders the jump.
     node.machine.apply(1, 1, groups_in_context(JUMP_CONTEXT))
     node.hub.deliver_changes()
     client.watch(b"a")

@@ -69,6 +69,7 @@ def test_the_advice_fits_the_distribution(installed, monkeypatch, release, comma
 
 def test_the_advice_for_macos_and_conda(installed, tmp_path):
     library.sys.platform = "darwin"
+    # The advice names MacPorts if this machine has it, and otherwise Homebrew.
     assert refusal().endswith(("brew install leveldb", "port install leveldb"))
     (tmp_path / "conda-meta").mkdir()
     assert refusal().endswith(f"conda install -p {tmp_path} -c conda-forge leveldb")
