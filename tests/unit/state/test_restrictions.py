@@ -129,10 +129,12 @@ def test_while_authentication_is_off_each_identity_has_all_rights(kv: Driver) ->
     assert kv.machine.revision == 3
 
 
-def test_a_lease_with_many_keys_is_checked_in_the_store(kv: Driver) -> None:
+@pytest.mark.parametrize("is_revoked", [True, False], ids=["revoked", "expired"])
+def test_a_lease_with_many_keys_is_checked_in_the_store(kv: Driver, is_revoked: bool) -> None:
     """User a attaches 100 keys under a/ and c/, which is more than the 64 that the cache holds for a lease.
 
-    One foreign key before, between or after those prefixes is enough to keep the user from revoking the lease.
+    One foreign key before, between or after those prefixes is enough to keep the user from revoking the lease. Without
+    such a key, the user can revoke it, just as the leader can expire it.
     """
     kv.apply(grant("a", b"c/", b"c0"))
     a = log_in(kv, "a")
@@ -144,7 +146,7 @@ def test_a_lease_with_many_keys_is_checked_in_the_store(kv: Driver) -> None:
         results = kv.apply(AsUser(root, PutRequest(key=foreign, lease=1)), AsUser(a, LeaseRevokeRequest(ID=1)))
         assert code(results[1]) is RefusalCode.PERMISSION_DENIED
         kv.apply(AsUser(root, DeleteRangeRequest(key=foreign)))
-    kv.apply(LeaseExpire(proposer_term=kv.term, ids=[1]))
+    kv.apply(AsUser(a, LeaseRevokeRequest(ID=1)) if is_revoked else LeaseExpire(proposer_term=kv.term, ids=[1]))
     assert kv.values() == {}
 
 
