@@ -54,6 +54,15 @@ def test_a_write_that_may_have_been_done_is_never_repeated(fault, situation):
         assert decision.action is not Action.OUTCOME_UNKNOWN
 
 
+@given(st.sampled_from([kind for kind in FaultKind if not kind.is_final]), st.booleans(), st.floats(0, 100))
+def test_a_transient_fault_without_effect_is_retried_after_its_pause(kind, is_mutation, pause_s):
+    """The first attempt has failed, and neither the policy nor the deadline stands in the way of a second one."""
+    fault = Fault(kind, "", "", not_executed=True)
+    decision = decide_retry(fault, Retry(), attempts=1, pause_s=pause_s, is_mutation=is_mutation, remaining_s=101)
+    assert decision.action is Action.RETRY
+    assert decision.delay_s == pause_s
+
+
 @given(faults, situations)
 def test_what_can_never_succeed_is_not_tried_again(fault, situation):
     if fault.kind.is_final:
@@ -114,7 +123,7 @@ def test_an_attempt_never_outlives_the_call(attempts, attempt_s, remaining_s, ca
 
 @given(policies, st.floats(0.01, 20), st.lists(faults, max_size=60))
 def test_all_attempts_and_waits_end_with_the_deadline(policy, total_s, failures):
-    """A call whose every attempt fails at once still ends, and its waits stay within its time."""
+    """Whatever faults its attempts meet, the waits of a call together stay within its time."""
     now_s = 0.0
     retries = retries_among("a", policy)
     for fault in failures:
@@ -123,6 +132,22 @@ def test_all_attempts_and_waits_end_with_the_deadline(policy, total_s, failures)
             break
         now_s += decision.delay_s
         assert now_s <= total_s
+
+
+def test_a_call_whose_attempts_all_fail_at_once_retries_until_its_time_is_up():
+    """Only the pauses use up the call's 10 s. They soon average half a second, so 1,000 attempts are plenty."""
+    policy = Retry(backoff_max_s=1)
+    retries = retries_among("a", policy)
+    fault = Fault(FaultKind.UNREACHABLE, "", "", not_executed=True)
+    remaining_s = 10.0
+    for _ in range(1000):
+        decision = retries.decide(fault, "a", is_mutation=False, remaining_s=remaining_s)
+        if decision.action is not Action.RETRY:
+            break
+        remaining_s -= decision.delay_s
+    assert decision.action is Action.TIME_IS_UP
+    # The call gives up only when its next pause would pass the deadline.
+    assert 0 < remaining_s <= policy.backoff_max_s
 
 
 def test_a_fault_of_the_endpoint_moves_the_call_on_at_once():
