@@ -180,10 +180,10 @@ def test_causes_and_depth_are_bounded() -> None:
 def test_no_line_is_longer_than_the_limit(render: Callable[..., str], fields: dict[str, object]) -> None:
     reader, end = os.pipe()
     writer = LogWriter(end, render)
-    writer.put({"event": "long", "level": "info", "term": 7, **fields})
+    writer.put({"event": "long", "level": "info", "term": 987654, **fields})
     assert writer.flush(30)
     line = os.read(reader, 1 << 20)
     assert len(line) <= LINE_BYTES_MAX
-    # The event's name and the term survive the shortening.
+    # The event's name and the term survive the shortening. No other field contains the term's digits.
     assert b"long" in line
-    assert b"7" in line
+    assert b"987654" in line
