@@ -1,4 +1,4 @@
-"""Calls that cannot go on raise the right error, and leave nothing behind.
+"""Calls that cannot go on raise the right error, and do not take effect later.
 
 `client` is connected to one real node in virtual time, and its calls time out after 3 s. `loop.stall` freezes the node,
 which handles the waiting requests afterwards.
@@ -53,6 +53,9 @@ async def test_a_watch_that_no_node_creates_in_time_is_not_created_later(client,
     await client.put("k", "v", timeout=30)
     # The failed watch has ended, and does not report the put.
     assert await anext(watch, None) is None
+    # The node has handled the late request by now, and must not keep a watch for it.
+    await asyncio.sleep(5)
+    assert len(virtual.members[0].node.services.watches) == 0
 
 
 async def test_a_lease_that_is_revoked_during_its_grant_does_not_stay(client, virtual):
