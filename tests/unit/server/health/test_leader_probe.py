@@ -172,7 +172,21 @@ def stopping(node: FakeFollower) -> None:
 
 
 @pytest.mark.parametrize("change", [another_peer, unknown_address, whole_stream, stopping])
-async def test_only_the_leader_is_probed_and_only_if_there_is_reason(change: Callable[[FakeFollower], None]) -> None:
+async def test_only_the_leader_is_probed_and_only_if_there_is_reason(
+    change: Callable[[FakeFollower], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Trouble with node 2 causes a probe before the `change`, and none after it. A fake probe finds it gone."""
+    probed = []
+
+    async def record_probe(address: str, has_stream: Callable[[], bool]) -> bool:
+        probed.append(address)
+        return True
+
+    monkeypatch.setattr(leader_probe, "is_process_gone", record_probe)
     node = FakeFollower()
+    await node.suspect(2)
+    assert probed == [node.address]
+    probed.clear()
     change(node)
     assert await node.suspect(2) == []
+    assert probed == []
