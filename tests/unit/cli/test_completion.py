@@ -21,6 +21,7 @@ NASTY = [
     "a:b:c",
     "it's",
     'say "hi" $HOME `id` \\ !x',
+    'say "hi" $HOME `id` \\ x',
     "*?[a]{b,c}~#;|&<>()",
     "línea é 日本",
     "tab\tnewline\n\x01\x7f0",
@@ -37,14 +38,24 @@ def as_bash_reads(words: str) -> list[bytes]:
 
 @pytest.mark.parametrize("text", NASTY)
 def test_bash_reads_the_same_as_we_meant(text: str) -> None:
-    """Both bash and raftkv's parser read the original text back, outside quotes and inside each kind of quote."""
+    """Both bash and raftkv's parser read the original text back, outside quotes and inside each kind of quote.
+
+    Any text fits into $'...'. The other quotes cannot hold unprintable characters. Nor can single quotes hold a single
+    quote, or double quotes a "!", which would start a history expansion.
+    """
     written = quoted(text)
     assert written is not None
     assert written.isprintable()
     assert as_bash_reads(written) == [os.fsencode(text)]
     assert [word.text for word in words_of(f"{written} ", BREAKS)] == [text, ""]
-    for quote in ("'", '"', "$'"):
+    fits_into = {
+        "'": text.isprintable() and "'" not in text,
+        '"': text.isprintable() and "!" not in text,
+        "$'": True,
+    }
+    for quote, fits in fits_into.items():
         inside = quoted(text, quote)
+        assert (inside is not None) == fits
         if inside is not None:
             assert as_bash_reads(f"{quote}{inside}{quote[-1]}") == [os.fsencode(text)]
             assert words_of(f"{quote}{inside}", BREAKS)[-1].text == text
