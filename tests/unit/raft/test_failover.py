@@ -48,14 +48,31 @@ def test_evidence_spares_the_election_timeout(size: int) -> None:
         assert failover(Cluster(size, config=RaftConfig(), seed=seed), {}) <= 1
 
 
-def test_voters_that_notice_later_are_asked_again() -> None:
-    """The first node to notice is ignored by those that still trust the leader, and asks again until they notice.
+def test_voters_that_notice_later_hardly_delay_the_failover() -> None:
+    """Node n notices after n ticks, and until then ignores candidates because it trusts the leader.
 
-    Node n notices after n ticks. The failover still takes only a fifth of the election timeout.
+    The failover still takes only a fifth of the election timeout.
     """
     for seed in range(30):
         cluster = Cluster(3, config=RaftConfig(), seed=seed)
         assert failover(cluster, {node: node for node in (1, 2, 3)}) <= 8
+
+
+def test_voters_that_have_not_answered_are_asked_again() -> None:
+    """The first pre-vote requests of both survivors are lost. They repeat them long before their election timeouts."""
+    config = RaftConfig(campaign_jitter_ticks=0)
+    cluster = Cluster(3, config=config)
+    cluster.elect(1)
+    cluster[1].crash()
+    cluster.isolate(2)
+    for voter in (2, 3):
+        cluster[voter].raft.leader_unreachable(1)
+    # One survivor campaigns at once, and the other a tick later.
+    cluster.tick()
+    assert [cluster[voter].role for voter in (2, 3)] == [Role.PRE_CANDIDATE] * 2
+    cluster.heal()
+    cluster.tick(config.pre_vote_resend_ticks)
+    assert cluster.leader() is not None
 
 
 def test_a_refused_pre_vote_is_answered_when_the_leader_is_found_dead() -> None:
