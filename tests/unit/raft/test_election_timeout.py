@@ -207,14 +207,38 @@ def test_an_outage_of_the_leader_or_of_all_teaches_no_timeout(ticks, cut_off) ->
 
 
 def test_interruptions_count_for_as_long_as_they_recur() -> None:
-    """Four interruptions of 20 ticks raise node 2's timeout, so a pause of the leader for 30 ticks causes no election.
+    """The third short interruption raises node 2's timeout, so a pause of the leader for 30 ticks causes no election.
 
-    A minute later they are forgotten, and failover is quick again.
+    A minute later the interruptions are forgotten, and failover is quick again.
+    """
+    weather = Weather()
+    timeouts = []
+    for _ in range(3):
+        # This outlasts the timeout by more than a heartbeat interval, and node 3 still hears the leader. So the
+        # interruption does not nearly cause an election.
+        weather.cut([1], [2], 25)
+        weather.run(SECOND)
+        timeouts.append(weather.cluster[2].raft.learned_timeout.ticks)
+    assert timeouts[:2] == [SHORTEST, SHORTEST]
+    assert timeouts[2] >= MARGIN * 25
+    # Node 3 suspects the paused leader, but cannot win without node 2.
+    weather.stalled_until[1] = weather.now + 30
+    weather.run(61 * SECOND)
+    assert weather.elections == 0
+    assert weather.failover_ticks() <= FAILOVER_TICKS
+
+
+def test_an_interruption_that_barely_outlasts_the_timeout_counts_at_once() -> None:
+    """A cut of 20 ticks causes a silence of 19, which ends less than a heartbeat interval after the timeout of 15.
+
+    The first such cut raises node 2's timeout. So neither the last cut, which both followers share, nor a pause of the
+    leader for 30 ticks causes an election. A minute later the silences are forgotten, and failover is quick again.
     """
     weather = Weather()
     for cut_off in ([2], [2], [2], [2, 3]):
         weather.cut([1], cut_off, 20)
         weather.run(SECOND)
+        assert weather.cluster[2].raft.learned_timeout.ticks >= MARGIN * 19
     weather.stalled_until[1] = weather.now + 30
     weather.run(61 * SECOND)
     assert weather.elections == 0
