@@ -138,9 +138,12 @@ def test_large_and_overlapping_entries_go_to_all() -> None:
 
 def test_a_leaders_first_entry_goes_to_all() -> None:
     cluster, _ = thrifty()
+    # The skipped followers catch up first, so that every append counted below comes from the new leader.
+    cluster.tick(THRIFTY.heartbeat_ticks)
+    assert len({node.raft.log.last for node in cluster}) == 1
     receivers = appends(cluster)
     cluster.elect(2)
-    assert {1, 3, 4, 5} <= set(receivers)
+    assert sorted(receivers) == [1, 3, 4, 5]
 
 
 def test_a_follower_whose_client_waits_is_not_skipped() -> None:
