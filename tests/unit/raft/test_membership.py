@@ -257,14 +257,20 @@ def test_the_remaining_node_remembers_the_removal_after_a_power_cut() -> None:
     assert cluster.wait_leader().id == 1
 
 
-def test_a_removed_node_does_not_disturb_the_others() -> None:
-    """Ongaro 4.2.3, etcd #796: node 4 never learns of its removal, and keeps campaigning in vain."""
-    cluster = Cluster(4)
+@pytest.mark.parametrize("pre_vote", [True, False])
+def test_a_removed_node_does_not_disturb_the_others(pre_vote: bool) -> None:
+    """Ongaro 4.2.3, etcd #796: node 4 never learns of its removal, and keeps campaigning in vain.
+
+    The others ignore it because they have a live leader. With pre-votes, its shorter log would stop it too. Without
+    them, nothing else keeps its rising term from deposing the leader.
+    """
+    cluster = Cluster(4, config=replace(FAST, pre_vote=pre_vote))
     leader = cluster.elect(1)
     cluster.drop = lambda envelope: envelope.to == 4
     change(cluster, (REMOVE, 4))
     cluster.heal()
     cluster.tick(200)
+    assert any(event.kind in ("pre_campaign", "campaign") for event in cluster[4].events)
     assert cluster.leader() is leader
     assert leader.raft.term == 1
     assert 4 not in leader.raft.status().progress
