@@ -9,9 +9,9 @@ A silence that outlasts the timeout is an *interruption*. Whether it raises the 
 
 - It counts like any silence if it nearly caused an election. That is so if it ended less than a heartbeat interval
   after the timeout, or if the follower saw a majority suspect the leader, which then stayed in office.
-- Any other short one counts only while three have occurred within a minute. One that deposes the leader counts as two.
-- A long one, which reaches the configured timeout and twice the learned one, is ignored if no majority suspected the
-  leader. A silence of twice both timeouts is always ignored.
+- Otherwise, a *short* one counts only while three have occurred within a minute. One that deposes the leader counts as
+  two. An interruption is short if it is below the configured timeout, or below twice the learned one.
+- A *long* one is ignored if no majority suspected the leader. A silence of twice both timeouts is always ignored.
 
 `Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `work` completes the nodes' writes, and
 leaves their messages in `wire`. `settle` also delivers all messages without letting time pass, and `tick`, `elect` and

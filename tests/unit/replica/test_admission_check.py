@@ -11,11 +11,12 @@ Nodes *greet* each other when they open a stream, to find out whether their data
                never serves again.
     founder    A voter that must take part in the bootstrap. When the bootstrap is complete, the cluster is *formed*.
 
-`node(history, conf, index)` returns a real check, a real Raft, and a fake host that lists the names of its `calls`. By
-default this is node 1 of cluster 5, with store 10, the history `OURS`, a log up to index 10 in term 1, and no leader.
-`OTHER` began later than `OURS`. In the membership `FORMED`, the voters 1, 2 and 3 have the stores 10, 20 and 30 on
-record. In `FORMING` nothing is on record yet, and nodes 1 and 2 are the founders. `recorded()` is a cluster of three
-real Raft nodes in memory, led by node 1, with all stores on record.
+`node(history, conf, index)` returns a real check, a real Raft, and a fake host that lists the names of its `calls`.
+The call "start_over" would set the node's data aside, and `raft.is_barred` means that the node may not lead. By default
+this is node 1 of cluster 5, with store 10, the history `OURS`, a log up to index 10 in term 1, and no leader. `OTHER`
+began later than `OURS`. In the membership `FORMED`, the voters 1, 2 and 3 have the stores 10, 20 and 30 on record. In
+`FORMING` nothing is on record yet, and nodes 1 and 2 are the founders. `recorded()` is a cluster of three real Raft
+nodes in memory, led by node 1, with all stores on record.
 
 `hello(store=20, history=OURS, ...)` is the greeting of a peer that agrees with a default node. Its `yours` is what the
 peer has on record for node 1: `Promise(10)` by default, and `Promise()` for nothing. `check.admit(peer, greeting)`
@@ -304,9 +305,9 @@ def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None
 
 
 def test_a_founder_that_was_set_back_to_before_the_forming_does_not_form_again() -> None:
-    """A peer has seen index 5 in this node's store, whose log is empty.
+    """A peer has seen index 5 in this node's store, whose log is empty, so the disk must have been rolled back.
 
-    The node takes a new store, and may not lead.
+    The node takes a new store ID from its host, and may not lead.
     """
     check, raft, host = node(History(), FORMING, index=0)
     host.renew_store = lambda witness: raft.store.renewed(11)
@@ -535,7 +536,7 @@ def test_each_partition_that_heals_gives_the_leader_a_new_election_timeout() -> 
 def test_an_emptied_node_that_was_cut_off_waits_for_a_leader_before_it_advises_a_recovery() -> None:
     """The node learns that store 11 is on record in its place.
 
-    It reports the lack of a leader one election timeout later.
+    Only one election timeout later does it report UNRECORDED_WITHOUT_LEADER, which advises a recovery.
     """
     check, raft, _ = node(History(), FORMING, index=0)
     raft.now = 10_000
