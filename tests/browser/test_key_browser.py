@@ -37,6 +37,7 @@ def url(terminal: Terminal) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def client(terminal: Terminal) -> Iterator[Client]:
+    # Each row of `raftkv cluster status` describes one node.
     with Client([row["client"] for row in terminal.rows()], timeout=60) as made:
         yield made
 
@@ -102,6 +103,7 @@ def test_pages_search_and_hidden_values(page: Page, url: str, client: Client) ->
     click(page, "Search further")
     expect(page.get_by_role("status")).to_have_text("Searched all 60 keys.")
     page.get_by_label("Show values").check()
+    # "Search further" has replaced the first 50 hits by the last 10.
     expect(page.locator(".folder-list .preview")).to_have_text(["secret"] * 10)
     expect(page.get_by_role("region", name="Live watch")).to_contain_text("p/Item00")
     page.get_by_label("Prefix").fill("p/Item5")

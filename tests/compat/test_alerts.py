@@ -1,5 +1,7 @@
 """Real nodes enter each condition, its alert fires, and the remedy that `raftkv doctor` prints clears it.
 
+The one exception is the warning about a client's expired certificate, which stays for an hour.
+
 A *condition* is a named problem that a node reports, such as `no_leader`. A test with `@tries` runs once for each
 `name` in that list, and has these steps:
 
@@ -8,8 +10,10 @@ A *condition* is a named problem that a node reports, such as `no_leader`. A tes
 2. `operator.find(name)` runs doctor until it reports the condition, with a remedy.
 3. The test follows that remedy. `operator.run(WORDS)` runs the remedy's command that begins with `raftkv WORDS`, and
    returns its output. `operator.is_told(TEXT)` asserts that the remedy has this text, for a step that is done by hand.
-4. `operator.sees_it_clear(*remaining)` waits until doctor finds no problem but the `remaining` ones. In virtual time,
-   it also checks that no data is lost, and returns the keys and values.
+   Where the remedy is to wait, or to mend a disk or a network, the test removes its fault or lets the node heal itself.
+4. `operator.sees_it_clear(*remaining)` waits until doctor no longer finds the condition, and no other problem but the
+   `remaining` ones. In virtual time, it also tolerates `even_voters`, because some tests remove or add a member. There
+   it checks that no data is lost, and returns the keys and values.
 
 Most tests use `virtual`, a cluster of real nodes in virtual time, with a simulated network and disks in memory. A
 member's `crash` kills its process, its `disk` can be swapped while it is down, and its `node` has the running parts,
@@ -227,7 +231,8 @@ def lose_entries(member):
 
 def stall_disk(member):
     """Make the next write of the member's log take forever."""
-    # In virtual time, the writer's `close` does the work of the log thread.
+    # In virtual time, the writer's `close` does the work of the log thread. The patch never does that work, and only
+    # sets `busy_since`, the start of the running write, by which the node recognizes a stalled disk.
     writer = member.node.log_writer
     writer.close = lambda: setattr(writer, "busy_since", writer.busy_since or member.loop.time())
 
@@ -529,6 +534,7 @@ def test_a_disk_of_an_earlier_cluster_returns(virtual, fires, name, operator):
 
     fires(cause())
     operator.find(name)
+    # The node then sets its old data aside by itself, so it needs no new disk.
     operator.run("member replace")
     assert "k19" in operator.sees_it_clear()
 
@@ -544,6 +550,7 @@ def test_a_disk_is_rolled_back(virtual, fires, name, operator):
     async def cause():
         leader, second, third = await start(virtual)
         await third.crash()
+        # This is a copy of the disk as it is now, with everything that the node has written.
         earlier = second.node.storage.left_behind(keeps_state=True)
         await write(virtual, leader)
         await leader.crash()
@@ -621,6 +628,7 @@ def test_a_replica_loses_an_entry(virtual, fires, name, operator):
         _, _, member = await start(virtual)
         await asyncio.sleep(1)
         await member.crash()
+        # This deletes the entry. In the database, the current version of a key is stored under "c" and the key.
         member.disk.state.write((), [b"c" + KEPT[0].encode()])
         member.start()
 

@@ -1,13 +1,17 @@
 """Four implementations of gRPC get the same from raftkv as from etcd.
 
 They are grpc-go (clientv3), grpc-js (npm's etcd3), tonic (etcd-client-py) and grpcio. `tell(client, story, ...)` runs a
-*story*, which is a function with assertions in that client's program in clients/, and fails if the story fails.
+*story*, which is a function with assertions in that client's program in clients/, and fails if the story fails. Each
+test runs once on raftkv and once on etcd. The story's keys begin with `prefix`, which no other test uses.
 
 calls            Puts, reads of a past revision and concurrent transactions give the right values.
 streams          A watch sees 100 leased keys come and go, and a half-closed stream still delivers.
 coordination     A mutex excludes five contenders from each other, and an election passes to the next candidate.
-errors           The client recognizes each error by etcd's text.
-readme           Keys, errors, leases, locks and watches work as the README of npm's etcd3 shows.
+errors           An empty key, a missing lease, a future revision and a duplicate key in a transaction each give
+                 clientv3's own error value, which it recognizes by etcd's text. An unknown method is Unimplemented.
+readme           The client's basic calls work. Reads return what puts, a transaction and a delete have left, a missing
+                 lease gives the client's own error class, a revoke deletes the lease's key, a lock can be taken twice
+                 in a row, and a watch sees a put.
 cancellation     After one watch is cancelled, another watch of the same client still gets events.
 large_messages   A value of 1.4 MB passes through a put and a watch. All but tonic also see a larger one refused.
 metadata         Calls work with binary metadata, and with headers that are longer than an HTTP/2 frame.

@@ -131,7 +131,7 @@ def test_a_workload_does_what_it_counts_and_leaves_nothing(target: BenchTarget, 
     assert result["interrupted"] is False
     assert result["cleaned_up"] is True
     assert 0 < result["latency_ms"]["p50"] <= result["latency_ms"]["max"]
-    # The preparation and the cleanup take up to four revisions.
+    # The preparation and the cleanup take up to four revisions, and at least two: a trial write and its deletion.
     assert 2 <= target.revision() - before - revisions_each * result["requests"]["succeeded"] <= 4
     target.assert_clean()
 
@@ -148,7 +148,8 @@ def test_many_keys_are_written_first_and_deleted_in_parts(target: BenchTarget, m
     monkeypatch.setattr(AsyncClient, "delete", counting)
     monkeypatch.setattr(keyspace, "DELETE_KEYS_MAX", 30)
     target.bench("get", "--keys=300", *SHORT)
-    # The cleanup then deletes the run's whole prefix until it finds nothing, which removes one more key.
+    # The cleanup then deletes the run's whole prefix until it finds nothing. That removes the key with which the run
+    # has tested its permissions.
     assert deleted == [30] * 10 + [1, 0]
     target.assert_clean()
 
@@ -161,6 +162,7 @@ def test_leases_that_the_callers_left_are_revoked(target: BenchTarget, monkeypat
 
     monkeypatch.setattr(Lease, "_revoke", fail)
     monkeypatch.setattr(Lease, "_revoke_in_background", lambda _: None)
+    # However short the run is, each caller makes one request.
     result, _ = target.bench("lock", *SHORT, "--duration=0.000001", code=1)
     assert result["errors"] == {"Unavailable": {"count": 3, "first": "not now"}}
     target.assert_clean()

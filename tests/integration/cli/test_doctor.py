@@ -1,7 +1,9 @@
 """`raftkv doctor` and the health commands, on real nodes in real trouble.
 
-`running_cluster` starts three nodes, n1 to n3, unless it is given another size. `ask_raftkv` runs a command in this
-process, and returns its exit code, stdout and stderr.
+`running_cluster` starts three nodes, n1 to n3, unless it is given another size. `cluster.local.inject` gives nodes a
+fault, which lasts until `heal`. `ask_raftkv` runs a command in this process, and returns its exit code, stdout and
+stderr. `terminal.run` runs one as a process, with a cluster directory of its own, and returns its stdout.
+`first_release` is the oldest version that can be upgraded.
 """
 
 from __future__ import annotations

@@ -1,23 +1,33 @@
 """The cases of stopping a script's steps that do not fit into `test_stop_table.py`.
 
 raftkv forwards a signal to all processes of its command that are still in its session. Once the command has exited, the
-rest get SIGTERM, and SIGKILL after the grace period. Only then is the lock released. raftkv exits with the command's
-code, which is 143 for SIGTERM, or with 125 if the lock was lost.
+rest get SIGTERM, and SIGKILL after the grace period. Only then is the lock released. `raftkv lock` exits with the
+command's code, which is 143 for SIGTERM, or with 125 if the lock was lost. `raftkv cron` exits after a signal, and then
+with 0, whatever became of the run. The command gets RAFTKV_GUARD in its environment, which is unique to the lock's
+holder, and by which raftkv can recognize the command's orphans.
 
-`shell.start(script)` runs a script under a real `raftkv lock`, or another `runner`, with a grace period of 10 min. In
-it, `./step NAME` records each signal, and runs until `shell.end(NAME)`. The default NAME is "step". raftkv's output
-goes to a step "neighbour", which is not part of the command. The other methods of `shell` are:
+`shell.start(script, in_terminal, *options)` runs a script under a real `raftkv lock`, or another `runner`, with a grace
+period of 10 min. In the script, `./step NAME` records each signal, and runs until `shell.end(NAME)`. The default NAME
+is "step". raftkv's output goes to a step "neighbour", which is not part of the command. If `cron` or `watch` runs the
+script a second time, the script finds the file "runner", writes "next run" to the file "code", and exits.
 
-    pid(NAME)          waits until the step runs
+`shell.name` is the name of the lock or of the watched key, and `shell.client` is a client. The tests also use:
+
+    pid(NAME)          waits until the step runs, and returns its pid; the NAME "script" stands for the script's shell
     stop(HOW)          sends raftkv a signal, or with "loss" revokes the lease of its lock
     signals(NAME)      the signals that the step has received so far
     fate(NAME)         "runs", "cleaned up" if the step was allowed to end, or "killed" by raftkv
     keeps_waiting()    pauses briefly, and returns whether raftkv has still not exited
     locks()            which of the locks "outer" and "inner" (`$INNER`) are held
+    runner()           raftkv's process
     read(FILE)         waits for a file and returns it; `peek` returns "" instead of waiting
+    command(SCRIPT)    the command line that `start` would run, for a test that needs a shell of its own
+    open(*WORDS)       starts that shell; `type` writes to its terminal
+    write_program      replaces `./raftkv` by another command line
 
-The file "code" has raftkv's exit code, "runner" its pid, and "NAME.signals" and "NAME.senders" a step's signals and the
-pids that sent them.
+When the script starts, it writes raftkv's pid to the file "runner", and the lock's key to "key". "code" gets raftkv's
+exit code, and "stderr" its messages. "NAME.signals" and "NAME.senders" have a step's signals and the pids that sent
+them. A test with the mark `ANYWHERE` runs with and without a controlling terminal.
 """
 
 from __future__ import annotations
@@ -80,7 +90,11 @@ def test_neither_a_zombie_nor_a_process_that_has_left_the_session_holds_the_lock
 
 
 def test_the_other_processes_of_the_users_shell_are_left_alone(shell):
-    """Bash makes the reader a child of raftkv, which therefore adopts the reader's orphan too."""
+    """raftkv signals neither a background job, nor the reader of its output, nor that reader's orphan.
+
+    Bash makes the reader a child of raftkv, which therefore adopts the reader's orphan too. The reader even gets the
+    command's RAFTKV_GUARD, which must not make raftkv take it for a part of the command.
+    """
     shell.open("bash", "--norc", "-i", in_terminal=True)
     command = shell.command("(./step &); echo $RAFTKV_GUARD; sleep 600")
     reader = "read guard; (./step orphan &); RAFTKV_GUARD=$guard ./step reader"
@@ -148,6 +162,7 @@ def test_without_proc_the_command_or_its_group_gets_the_signal(shell, in_termina
 @pytest.mark.system
 @ANYWHERE
 def test_without_proc_the_command_is_killed_after_a_loss(shell, in_terminal):
+    """raftkv cannot list processes. It kills the command's group, or in a terminal only the command, and says which."""
     shell.write_program("raftkv", *WITHOUT_PROC, *RAFTKV)
     shell.start("exec ./step", in_terminal, grace="10ms")
     shell.pid()
@@ -255,8 +270,10 @@ Descendants.find = find_slowly"""
 @ANYWHERE
 @pytest.mark.parametrize("prefix", ["", "timeout 1h"])
 def test_a_step_that_starts_while_raftkv_looks_for_processes_gets_the_signal(shell, in_terminal, prefix):
+    """The script survives SIGTERM, and starts its step only after raftkv has listed the processes to signal."""
     run_raftkv_after(shell, SLOW_FIRST_SEARCH)
     shell.start(f"trap : TERM; until test -e searched; do sleep 0.02; done; {prefix} ./step", in_terminal)
+    # This file shows that the script has started.
     shell.read("key")
     shell.stop("SIGTERM")
     shell.read("step.signals")
@@ -328,6 +345,7 @@ def test_a_step_gets_the_signal_from_raftkv_if_timeout_would_not_forward_it(shel
 @pytest.mark.parametrize("line", ["exec {}", "{}; exit"], ids=["as-leader", "below-a-shell"])
 @pytest.mark.parametrize("prefix", ["", INNER_LOCK], ids=["plain", "nested"])
 def test_closing_the_terminal_sends_one_sighup(shell, line, prefix):
+    """The terminal closes while raftkv is its session's leader, or a child of that leader. The step gets one SIGHUP."""
     shell.open("sh", "-c", line.format(shell.command(f"exec {prefix} ./step")), in_terminal=True)
     shell.pid()
     shell.terminal.close()
@@ -427,6 +445,7 @@ def test_a_step_beside_a_nested_lock_belongs_to_the_outer_one(shell, in_terminal
     shell.stop("SIGTERM")
     assert shell.read("other.signals") == "SIGTERM"
     assert shell.read("step.signals") == "SIGTERM"
+    # With `exec`, the inner raftkv is the command. It is still waiting for its step, so the grace period has not begun.
     if not prefix:
         wait_gone([shell.pid("other")])
     assert shell.locks() == ["outer", "inner"]
@@ -448,6 +467,7 @@ def test_a_loss_during_the_wait_for_a_nested_lock_kills_its_step(shell, in_termi
     shell.read("step.signals")
     assert shell.keeps_waiting()
     shell.stop("loss")
+    # `cron` exits because of the earlier SIGTERM, and so with 0.
     assert shell.read("code") == ("125" if runner == "lock" else "0")
     assert shell.fate() == "killed"
     assert shell.locks() == []
@@ -456,10 +476,15 @@ def test_a_loss_during_the_wait_for_a_nested_lock_kills_its_step(shell, in_termi
 @pytest.mark.full
 @pytest.mark.parametrize("is_signalled", [False, True])
 def test_max_runtime_applies_to_a_nested_lock(shell, is_signalled):
+    """After --max-runtime and the grace period, `cron` kills a step that it would otherwise leave to the inner lock.
+
+    The step never ends by itself. It gets one SIGTERM, from the time limit or from the test's earlier signal.
+    """
     shell.start(f"{INNER_LOCK} ./step", False, "--max-runtime=10s", grace="2s", runner="cron")
     shell.pid()
     if is_signalled:
         shell.stop("SIGTERM")
+    # The run is over once this file exists. With a signal `cron` has exited, and without one it has begun its next run.
     shell.read("code")
     assert shell.signals() == ["SIGTERM"]
     assert shell.fate() == "killed"
@@ -469,11 +494,15 @@ def test_max_runtime_applies_to_a_nested_lock(shell, is_signalled):
 
 
 def test_the_command_names_a_key_that_blocks_the_lock_for_good(shell):
-    """A holder's key is overwritten without its lease, so it never expires. A waiter says which key is in its way."""
+    """A holder's key is overwritten without its lease, so it never expires. A waiter says which key is in its way.
+
+    A waiter would delete such a key if the key's history showed that it once had the lease. That history is compacted.
+    """
     client = shell.client
     with contextlib.suppress(LockLost), client.lock(shell.name) as lock:
         key = lock.key
         client.put(key, "without the lease")
+    # The put only provides a later revision, up to which the history can be compacted.
     client.compact(client.put(shell.name + "-other", "").revision)
     command = [*RAFTKV, "lock", shell.name, "--endpoints", ",".join(client.endpoints)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, env=environment()) as waiter:

@@ -2,7 +2,8 @@
 
 `blocking_client` is a client of three real raftkv nodes, in a fresh, empty namespace. The schedulers elect a leader,
 which claims each due time in the job's key, `app/.group/state/<id>`, and then runs it. `Jobs` is the operator's view,
-in which a job is called "app/<id>", and all jobs with a date trigger share "app/(one-off)".
+in which a job is called "app/<id>", and all jobs with a date trigger share "app/(one-off)". A job's `runner` is the
+leader, and its `standby` lists the other schedulers that campaign.
 
 A job without a trigger runs once, at once. A cron job for "2020,2100" with `next_run_time=PAST` runs at once, and then
 not before 2100. As a job's function, `int` does nothing, `fail` raises OSError("disk full"), `wait_for` waits until a
@@ -157,7 +158,7 @@ def test_lost_answers_and_late_copies_change_nothing(start, blocking_client, end
         scheduler.add_job(int, "date", run_date=FUTURE, id="removed").remove()
         scheduler.add_job(int, "date", run_date=FUTURE, id="changed").modify(name="first").modify(name="second")
         assert settle(start, scheduler, 1) == [("once", PAST)]
-        # There were at least three additions, one removal, two changes and one claim.
+        # There were at least three additions, one removal, two changes and one claim. The store makes each with a put.
         assert len(sent) >= 7
         for arguments, options in sent:
             with pytest.raises(ConditionFailed):
@@ -287,6 +288,7 @@ def test_outcomes_appear_in_jobs(start, jobs, tmp_path):
         assert jobs.get("app/slow").running.scheduled == PAST
     finally:
         (tmp_path / "go").touch()
+    # The missed run is the newer one, because it was requested after the successful run had begun.
     until(lambda: [outcome for outcome, _ in outcomes(jobs, "slow")] == ["missed", "succeeded"])
     assert jobs.get("app/failing").attention == "the last run failed: OSError: disk full"
     scheduler.remove_job("failing")
@@ -308,6 +310,7 @@ def test_the_controls_of_jobs_work_or_are_refused(start, jobs):
     assert jobs.get("app/job").history[0].manual
     assert not jobs.resume("app/job").paused
     job.pause()
+    # The markers of `settle` have created the entry for one-off jobs.
     until(lambda: jobs.get("app/job").paused and jobs.get("app/(one-off)"))
     for action, name in [(jobs.resume, "job"), (jobs.pause, "(one-off)"), (jobs.run_now, "(one-off)")]:
         with pytest.raises(ConditionFailed, match="its own scheduler"):

@@ -2,7 +2,8 @@
 
 `nodes.refusal(name, *flags)` starts a node, asserts that it exits with code 1, and returns its log. `nodes.running`
 runs a node during a block and yields a client of it. `nodes.stop` sends SIGTERM and asserts the exit code 0. Nothing
-listens at `nodes.spare`. `raftkv_cluster` and `site` are each three healthy nodes, n1 to n3.
+listens at `nodes.spare`. `raftkv_cluster` and `site` are each three healthy nodes, n1 to n3. `facts` returns a node's
+log lines of one event. With `--rejoin`, an empty node asks to be added if it is not a member.
 
 `Operator(endpoints)` runs `raftkv doctor`. `examine` returns its findings, `find(name)` waits for one, and
 `sees_it_clear` waits until there is no problem.
@@ -123,7 +124,8 @@ def test_a_member_that_was_added_before_finds_its_cluster(raftkv_cluster_factory
 def test_the_first_node_of_a_cluster_that_has_grown_does_not_begin_another(nodes: Nodes) -> None:
     """n1 starts with an empty disk and the command that once formed the cluster, which names no other member.
 
-    It must return to the running cluster, as its read of the old key shows.
+    The other members still connect to its peer address. It must return to their cluster, as its read of the old key
+    shows.
     """
     with nodes.running("n1") as client:
         client.put("k", "v")
@@ -133,6 +135,7 @@ def test_the_first_node_of_a_cluster_that_has_grown_does_not_begin_another(nodes
     shutil.rmtree(nodes.directory / "n1")
     with nodes.running("n1") as client:
         assert client.get("k").text == "v"
+        # The empty data directory has no vote until the cluster accepts it in place of the old one.
         client.cluster.replace("n1")
         wait_voters(client, 3)
     for name in ("n2", "n3"):

@@ -98,7 +98,7 @@ def test_the_data_of_old_nodes_opens_in_new_ones(first_release: Release, tmp_pat
         client.delete("k/7")
         compacted = client.put("k/8", "again").revision
         client.compact(compacted)
-        deleted = written.pop("k/7")
+        revision_of_deleted_put = written.pop("k/7")
         written["k/8"] = compacted
         hashes = hashes_at(cluster, compacted)
         # The new code has to replay this node's log.
@@ -112,7 +112,7 @@ def test_the_data_of_old_nodes_opens_in_new_ones(first_release: Release, tmp_pat
         assert leased is not None
         assert leased.lease != 0
         assert client.get("k/7") is None
-        assert deleted < last < client.put("next", "1").revision
+        assert revision_of_deleted_put < last < client.put("next", "1").revision
 
 
 def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release) -> None:
@@ -135,7 +135,7 @@ def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release)
         def is_granted() -> bool:
             try:
                 return bool(client.grant_lease(60, id=-255))
-            # The grant is refused until the cluster has recorded the data directories of its members.
+            # The grant is refused until the node has learned that every member runs the new version.
             except InvalidRequest as error:
                 assert error.code == "WRONG_VERSION"  # noqa: PT017
                 return False

@@ -1,6 +1,7 @@
 """Keys of a million bytes, which etcd also accepts, reach a lagging real node in a snapshot.
 
-With the flags `OFTEN`, a node compacts its Raft log after every 20 entries.
+With the flags `OFTEN`, a node compacts its Raft log after every 20 entries. `facts(cluster, name, event)` returns a
+node's log lines of one event.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ def test_a_node_that_was_away_gets_long_keys(raftkv_cluster_factory) -> None:
         for _ in range(30):
             client.put("k", "v")
         client.delete(keys[4])
+        # An earlier version of a long key can be read too.
         assert client.get(keys[0], revision=first).text == "v"
     # The wait cannot go by health. The node is healthy at first, and then "not catching up" until it has the snapshot.
     cluster.restart(away, wait=False)

@@ -4,10 +4,10 @@ A real node has a tmpfs of 512 MiB as its data directory. Its *reserve* is 128 M
 counts as full (`disk_full`) and the node logs `disk_nearly_full`. With little more, doctor warns of `disk_low`. The
 node also keeps a *ballast* file, which it deletes when it needs that space to start.
 
-`facts(nodes, name, event)` returns a node's log lines of one event, and `ask_raftkv` a command's exit code, stdout and
-stderr. `Operator` runs `raftkv doctor`: `find(name)` waits for a finding, `is_told(text)` asserts that its remedy has
-the text, `run` and `compact` run the remedy's commands, and `sees_it_clear(*remaining)` waits until no other problem is
-left.
+`facts(nodes, name, event)` returns a node's log lines of one event, `votes(client, name)` whether a member is a voter,
+and `ask_raftkv` a command's exit code, stdout and stderr. `Operator` runs `raftkv doctor`: `find(name)` waits for a
+finding, `is_told(text)` asserts that its remedy has the text, `run` and `compact` run the remedy's commands, and
+`sees_it_clear(*remaining)` waits until no other problem is left.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(3
 MIB = 1 << 20
 DISK_MIB = 512
 RESERVE_MIB = 128
-# These flags make a node compact its Raft log early, so that the log takes little of the disk.
+# These flags make a node compact its Raft log after 4 MiB or 20 entries, so that the log takes little of the disk.
 SHORT_LOG = ("--snapshot-log-bytes", str(4 * MIB), *OFTEN)
 
 
@@ -125,7 +125,8 @@ def load(client, disk, mib):
         client.put("tick", str(number))
     # This leaves LevelDB nothing to merge.
     client.maintenance.defragment()
-    # The scrub and `FilePins` keep replaced tables for a while. Their space must not return in the middle of a test.
+    # The node keeps replaced tables open for a while, for example during its background check of the data. Their space
+    # must not return in the middle of a test.
     until(lambda: disk.holds_only(mib), "the replaced tables are gone, and the ballast has its size")
     # The ballast grows with the state, up to an eighth of the disk.
     assert (disk.path / "ballast").stat().st_size > min(mib, 63) * MIB
@@ -396,6 +397,7 @@ def test_a_node_that_its_data_has_filled_returns_after_a_delete(tmp_path, disks,
     emptying its directory ("replace").
     """
     disk = disks("n3")
+    # The 260 keys below have 130 MiB. With the ballast and the log, they take most of the 250 MiB above the reserve.
     disk.leave_free(RESERVE_MIB + 250)
     with three_nodes(tmp_path, f"--snapshot-log-bytes={32 * MIB}") as (nodes, client):
         operator = Operator(nodes.endpoints)

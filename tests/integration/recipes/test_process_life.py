@@ -62,7 +62,12 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def test_errors_reach_stderr_once_and_warnings_do_not(start: Start) -> None:
-    """Without a logging configuration, errors go to stderr. SystemExit in a callback or a loader stops nothing."""
+    """Without a logging configuration, errors go to stderr. SystemExit in a callback or a loader stops nothing.
+
+    The end of a lease's block revokes the lease, which also calls its `on_lost` callback. `hook` runs and fails when
+    the process's exit closes the client. The error "configured" is logged while the program has a handler, and goes
+    only there.
+    """
     printed, complaints = start("""
         async def hook():
             raise ValueError("at exit")
@@ -92,10 +97,16 @@ def test_errors_reach_stderr_once_and_warnings_do_not(start: Start) -> None:
 def test_a_failing_step_or_guarded_call_is_an_error_unless_expected(
     blocking_client: Client, caplog: pytest.LogCaptureFixture, error: Exception, count: int
 ) -> None:
+    """A saga's step and a function that a `SafeMode` guards both raise `error`. Each logs it as an error `count` times.
+
+    Only a bug counts as an error. An outage of the cluster and a step's deliberate refusal are expected.
+    """
+
     def fail(_: object) -> None:
         raise error
 
     assert blocking.Saga(blocking_client, "s", [Step(fail, attempts=3, pause=0.001)]).run(1).status == "compensated"
+    # `guarded` calls `fail`. After one of the errors in `on`, it returns the result of the fallback `str` instead.
     guarded = SafeMode("m", on=(ValueError, NoLeader)).fallback(str)(fail)
     for _ in range(2):
         with contextlib.suppress(StepRefused):
@@ -139,10 +150,15 @@ async def test_cache_failures_are_errors_if_no_caller_gets_them(
         caller_left.set()
         await cache.put("k", "v")
         await eventually(lambda: len(errors(caplog)) >= 3)
-    assert sorted(text.split("bug in ")[1][:-2] for text in errors(caplog)) == ["left", "stale", "store"]
+    # Each message ends with the error's repr, such as ValueError('bug in left').
+    assert sorted(text.split("bug in ")[1].removesuffix("')") for text in errors(caplog)) == ["left", "stale", "store"]
 
 
 def test_a_forked_child_holds_nothing_and_releases_nothing(start: Start) -> None:
+    """The program forks inside eight blocks. The child prints what it holds and leaves them, and then the parent does.
+
+    The parent's guarded write shows that the child has released nothing in the cluster.
+    """
     printed, complaints = start("""
         def beliefs():
             print(lock.held, leadership.held, permit.held, lease.remaining() > 0, instance.registered,
@@ -173,6 +189,12 @@ def test_a_forked_child_holds_nothing_and_releases_nothing(start: Start) -> None
 
 @pytest.mark.parametrize("has_threads", [True, False])
 def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: bool) -> None:
+    """`last_words` uses the client and a cache while the process exits. Python 3.12 starts no thread at that time.
+
+    A blocking client normally runs its event loop in a thread, which its first call starts. With `has_threads`,
+    `connect` starts that thread before the exit. Without, the first call comes too late to start it, so the loop and
+    the cache's loader must run in the caller's thread.
+    """
     printed, complaints = start(f"""
         def refuse(thread):
             raise RuntimeError("can't create new thread at interpreter shutdown")
@@ -206,6 +228,7 @@ def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: b
     ids=["lock", "lease", "watch", "registration", "ids", "cache", "changing", "breaker"],
 )
 def test_a_dropped_block_is_released_with_a_warning(blocking_client: Client, create: Callable) -> None:
+    """A block is entered, and then garbage collected without having been left. No key with a lease may remain."""
     # A block that ends properly causes no warning.
     with create(blocking_client):
         pass
@@ -325,6 +348,11 @@ def test_a_saga_that_was_stopped_before_its_first_call_does_no_work(endpoints: t
 def test_sigterm_ends_a_saga_in_the_calling_thread(
     start: Start, blocking_client: Client, ending: str, result: str
 ) -> None:
+    """The first step sends SIGTERM to its own process, so that `check` raises. The step then aborts or returns.
+
+    The process ends before the second step. A successor repeats an aborted step, but keeps the result of one that has
+    returned.
+    """
     worker = start(f"""
         def first(step):
             os.kill(os.getpid(), signal.SIGTERM)
@@ -345,6 +373,12 @@ def test_sigterm_ends_a_saga_in_the_calling_thread(
 
 @pytest.mark.parametrize(("ending", "result"), [("raise OSError", "successor"), ("return 'worker'", "worker")])
 def test_sigterm_lets_a_once_function_end(start: Start, blocking_client: Client, ending: str, result: str) -> None:
+    """The function sends SIGTERM to its own process, and then fails or returns. The signal ends the process only then.
+
+    A result must be stored before the process ends, even if `wait_until_stored=False` lets the call return earlier.
+    After a failure, the request must be released. With `timeout=0` the successor waits for nobody, so it finds the
+    result or runs at once.
+    """
     worker = start(f"""
         @once(client, key="id", name="pay", ttl=600, wait_until_stored=False)
         def pay(id):
@@ -395,6 +429,7 @@ def test_the_deadline_needs_no_main_thread(start: Start, kind: str) -> None:
 
 
 def test_a_background_task_resigns_while_the_main_thread_waits(start: Start, blocking_client: Client) -> None:
+    """The task in the `with` block gives up its leadership, so its job has no `runner`. The process then ends early."""
     worker = stuck_worker(start, "with", grace_s=600)
     worker.terminate()
     assert worker.wait(100) == EXITED
@@ -402,6 +437,7 @@ def test_a_background_task_resigns_while_the_main_thread_waits(start: Start, blo
 
 
 def test_the_second_signal_needs_no_main_thread(start: Start) -> None:
+    """SIGTERM is sent until the process ends. The watcher thread ends it long before the grace period is over."""
     worker = stuck_worker(start, "once", grace_s=600)
     assert until(lambda: worker.terminate() or worker.poll()) == EXITED
 
@@ -644,6 +680,10 @@ def test_work_that_the_end_of_its_block_aborts_is_not_silent(blocking_client: Cl
 
 
 def test_a_blocking_task_leaves_nothing_under_a_quota(blocking_client: Client) -> None:
+    """A task's records normally outlast the task. Under a quota they are deleted when it stops, to free their space.
+
+    The five tasks run one after the other. If each left even one key behind, they would exceed the limit of four keys.
+    """
     blocking_client.quotas.set("files/", max_keys=4)
     try:
         for number in range(5):
@@ -654,6 +694,11 @@ def test_a_blocking_task_leaves_nothing_under_a_quota(blocking_client: Client) -
 
 
 def test_a_blocking_lock_decorates_whatever_is_callable(blocking_client: Client) -> None:
+    """A lock decorates a class, a staticmethod object and a context manager function, and each still works.
+
+    The last causes a warning, because the body of a context manager runs only after the call, when the lock is
+    released.
+    """
     lock = blocking_client.lock("l", ttl=600)
     assert lock(dict)(a=1) == {"a": 1}
     assert lock(staticmethod(abs))(-1) == 1

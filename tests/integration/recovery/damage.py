@@ -1,5 +1,4 @@
-"""Real nodes that run with --rejoin, a record of the writes that they have acknowledged, and ways to damage their
-files.
+"""Real nodes that run with --rejoin, a record of their acknowledged writes, and ways to damage their files.
 
 Nothing is faked. The nodes are processes on loopback, and the damage is done to their real data directories.
 """

@@ -98,6 +98,7 @@ def test_a_link_to_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
         members = f"--initial-cluster=n1={nodes.peer['n1']}"
         for command in (("recover", old), ("snapshot", "restore", backup, "--name=n1", members)):
             shutil.rmtree(disk)
+            # These commands need no running node, so they get the unused address `nodes.spare` as their endpoint.
             follow_advice(ask_raftkv(nodes.spare, *command, "--data-dir", link)[2])
             assert ask_raftkv(nodes.spare, *command, "--data-dir", link)[0] == 0
             nodes.start("n1")

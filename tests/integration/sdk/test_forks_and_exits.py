@@ -29,8 +29,12 @@ def run(raftkv_cluster, raftkv_namespace):
 
 
 # This program holds a lock, a permit, a rate limit and a barrier. Six daemon threads wait for these and for an empty
-# queue, and print the class of their error. The program ends once seven keys have a lease, which shows that the waiters
-# have joined. Its argument makes it call `close` first ("close"), or leave the errors uncaught ("uncaught").
+# queue, and print the class of their error. Its argument makes it call `close` first ("close"), or leave the errors
+# uncaught ("uncaught").
+#
+# The program ends once seven keys have a lease. Three are the held lock, permit and barrier. The other four belong to
+# the waiter for the lock, the waiter for the permit, and the two waiters for the queue. The waiters for the rate limit
+# and the barrier add no key, and the rate limit's own key is not counted.
 WAITERS = """
 import atexit, os, threading
 threads = []
@@ -100,7 +104,10 @@ held = client.lock("held").acquire()
 
 
 def test_an_older_exit_function_can_use_the_objects_that_a_client_has_returned(run):
-    """The exit has ended the connection and the held lock. A call reconnects, and unused objects still work."""
+    """The exit has ended the connection and the held lock. A call reconnects, and unused objects still work.
+
+    The client shares its state and its statistics with its clone. The one call that they count is the clone's put.
+    """
     assert run(OLDER_EXIT_FUNCTION).splitlines() == ["LOST False", "CONNECTED CONNECTED 1", "watched"]
 
 
@@ -180,7 +187,11 @@ print(seen[0], os.environ.get("GRPC_ENABLE_FORK_SUPPORT"), codes)
 
 
 def test_grpcio_creates_its_first_channel_without_fork_handlers(run):
-    """GRPC_ENABLE_FORK_SUPPORT is "0" at that moment and unset afterwards, and 30 forked children exit with 0."""
+    """gRPC's fork handlers can crash a forked child of a program that uses grpc.aio, so raftkv turns them off.
+
+    GRPC_ENABLE_FORK_SUPPORT is "0" when the first channel is created, and unset afterwards. 30 forked children exit
+    with 0.
+    """
     assert run(FORKS) == "0 None {0}\n"
 
 
@@ -202,7 +213,8 @@ except raftkv.ConfigError as error:
 def test_an_asyncio_that_was_imported_twice_is_refused_where_it_is_broken(run, what):
     """The program unloads asyncio, as ddtrace does. Before Python 3.12 that breaks it, and the error names a remedy.
 
-    Later versions work, and print None.
+    On later versions asyncio still works, so nothing may be refused. The program then prints None, after it has read a
+    missing key or started a cluster.
     """
     expected = "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE=0" if sys.version_info < (3, 12) else "None"
     assert expected in run(REIMPORT, what)

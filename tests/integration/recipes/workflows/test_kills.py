@@ -55,6 +55,7 @@ async def test_everything_happens_once(raftkv_or_etcd: LocalCluster, client: Asy
     workers = [await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE) for _ in range(3)]
     readers = asyncio.gather(*map(read, workers))
     try:
+        # `running` runs the subscriber as a task during the block.
         async with asyncio.timeout(240), running(subscribe()):
             # Wait until all three workers have answered request 3.
             await eventually(lambda: sum(line[0] == 3 for line in lines) == len(workers), timeout_s=200)
@@ -77,7 +78,10 @@ async def test_everything_happens_once(raftkv_or_etcd: LocalCluster, client: Asy
             await worker.wait()
         await readers
 
-    answers = {int(item.key[8:]): (int(item.text), item.version) async for item in client.scan("answers/")}
+    answers = {
+        int(item.key.removeprefix(b"answers/")): (int(item.text), item.version)
+        async for item in client.scan("answers/")
+    }
     # All workers got the same answer to a request, and that answer was written once.
     assert all(answers[number] == (answer, 1) for number, answer, _ in lines)
     ids = [line[2] for line in lines] + [answer for answer, _ in answers.values()]
