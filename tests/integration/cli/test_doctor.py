@@ -108,7 +108,7 @@ def test_every_health_command_names_nospace(kind: str, tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_a_local_cluster_on_a_terminal(terminal: Terminal) -> None:
-    terminal.run("cluster", "up", "--detach", "--nodes", "3", "--tls")
+    terminal.run("cluster", "up", "--detach", "--nodes", "3", "--base-port", "0", "--tls")
     until(lambda: "No problems" in terminal.run("doctor"))
     terminal.run("cluster", "full-disk", "all")
     until(lambda: "space exceeded" in run_raftkv("put", "k", "v", env=terminal.environment).stderr)
