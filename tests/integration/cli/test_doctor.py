@@ -166,7 +166,10 @@ def test_older_nodes(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, f
 
 @pytest.mark.full
 def test_only_root_sees_everything_even_without_a_quorum(tmp_path: Path) -> None:
-    """Without root's login, doctor notes what it could not check. A lost quorum is found with or without a login."""
+    """Without root's login, doctor notes what it could not check. With it, doctor checks everything.
+
+    Both still hold after the quorum is lost, and the loss is found with or without a login.
+    """
     with cluster_with_auth("raftkv", tmp_path, 3) as cluster:
         first = cluster.endpoints[0]
         root = ("--user", f"root:{PASSWORD}")
@@ -176,5 +179,11 @@ def test_only_root_sees_everything_even_without_a_quorum(tmp_path: Path) -> None
         finds(first, words=root)
         finds(first, "needs_root", among=True, words=("--user", "root:wrong"))
         cluster.local.kill("n2,n3")
-        for words in ((), root):
-            finds(first, "quorum_lost", "member_unreachable", among=True, words=words)
+        outage = ("quorum_lost", "member_unreachable", "no_leader")
+
+        def unchecked(words: tuple[str, ...]) -> str:
+            """Wait until doctor finds the outage. Return what it says that it has not checked, or ""."""
+            return finds(first, *outage, among=True, words=words).get("not_checked", {}).get("summary", "")
+
+        until(lambda: "root's credentials" in unchecked(()), "the note that root's login is missing")
+        until(lambda: not unchecked(root), "a complete check for root")
