@@ -16,6 +16,7 @@ import pytest
 from raftkv.client import Client
 from raftkv.local import LocalCluster
 from tests.support.commands import environment
+from tests.support.ports import own_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -75,14 +76,20 @@ class Bash:
 
 
 @pytest.fixture(scope="module")
-def bash() -> Iterator[Bash]:
-    """A bash with raftkv's completion, whose endpoint is a real node n1 with four keys that need quoting."""
+def endpoint() -> Iterator[str]:
+    """The address of a real node n1 with four keys that need quoting."""
     with LocalCluster(1) as cluster:
         with Client(cluster.endpoints) as client:
             for key in ("my key", "ns:a:b", b"bin\x01\xff", "it's"):
                 client.put(key, "1")
-        with Bash(cluster.endpoints[0]) as started:
-            yield started
+        yield cluster.endpoints[0]
+
+
+@pytest.fixture(scope="module")
+def bash(endpoint: str) -> Iterator[Bash]:
+    """A bash with raftkv's completion, and with that node in RAFTKV_ENDPOINTS."""
+    with Bash(endpoint) as started:
+        yield started
 
 
 @pytest.mark.parametrize(
@@ -106,14 +113,21 @@ def test_tab_completes(bash: Bash, typed: str, whole: str) -> None:
     bash.completes(typed, whole)
 
 
+def test_the_endpoint_on_the_line_overrides_the_environment(endpoint: str) -> None:
+    """Nothing listens at the address in RAFTKV_ENDPOINTS, so the key can come only from the endpoint on the line."""
+    with Bash(f"127.0.0.1:{own_port()}") as bash:
+        bash.completes(f"raftkv --endpoints {endpoint} get my", r"my\ key ")
+
+
 def test_without_a_cluster_nothing_is_offered_and_no_error_appears(bash: Bash) -> None:
     """The completion asks the endpoint on the command line, where nothing listens, and gives up in silence."""
     # This uses the product's own short time limits. The last line restores the long ones for other tests.
     bash.type(f'raftkv() {{ {sys.executable} -m raftkv "$@"; }}\n')
-    bash.type("raftkv --endpoints 127.0.0.1:1 get my\t")
+    dead_endpoint = f"127.0.0.1:{own_port()}"
+    bash.type(f"raftkv --endpoints {dead_endpoint} get my\t")
     bash.type(f"{DELETE_LINE}echo do''ne\n")
     shown = bash.shown_until("done", 60)
     assert "my key" not in shown.replace("\\", "")
     assert "Error" not in shown
-    assert "127.0.0.1:1 get my" in shown
+    assert f"{dead_endpoint} get my" in shown
     bash.type('raftkv() { patient "$@"; }\n')
