@@ -335,13 +335,22 @@ def test_a_step_learns_that_its_saga_is_lost(blocking_client: Client) -> None:
         attempts[0].check()
 
 
-def test_a_saga_that_was_stopped_before_its_first_call_does_no_work(endpoints: tuple[str, ...]) -> None:
-    with Client(endpoints) as client:
-        saga = blocking.Saga(client, "s", [Step(print)])
+def test_a_saga_that_was_stopped_before_its_first_call_does_no_work(
+    endpoints: tuple[str, ...], blocking_client: Client
+) -> None:
+    """`stop` comes before any call of the worker's client. `work` returns, and leaves a waiting saga alone."""
+    attempts: list[StepAttempt] = []
+    steps = [Step(attempts.append, name="a")]
+    starter = blocking.Saga(blocking_client, "s", steps)
+    starter.start("waiting")
+    with Client(endpoints, namespace=blocking_client.namespace) as client:
+        saga = blocking.Saga(client, "s", steps)
         saga.stop()
         worker = threading.Thread(target=saga.work)
         worker.start()
         until(lambda: not worker.is_alive())
+    assert attempts == []
+    assert starter.state("waiting").status == "pending"
 
 
 @pytest.mark.parametrize(("ending", "result"), [("raise", "successor"), ("return 'worker'", "worker")])
