@@ -20,6 +20,7 @@ import re
 import shutil
 import subprocess
 
+import psutil
 import pytest
 
 import raftkv
@@ -173,11 +174,20 @@ def test_a_crash_during_a_backup_leaves_no_copy(nodes, client, disk):
 
 @pytest.mark.full
 def test_a_node_stops_during_a_backup_that_nobody_reads(nodes, client, disk):
-    """Two stalled backups, of which a worker process makes one and a thread the other, do not hold up the stop."""
+    """Two stalled backups, of which a worker process makes one and a thread the other, do not hold up the stop.
+
+    The first backup gets the node's only worker process, which reads from a copy of the state.
+    """
     load(client, disk, 30)
+    node = psutil.Process(nodes.processes["n1"].pid)
     with contextlib.ExitStack() as stack:
-        for _ in ("in a worker", "in a thread"):
-            next(stack.enter_context(contextlib.closing(client.maintenance.snapshot())))
+        next(stack.enter_context(contextlib.closing(client.maintenance.snapshot())))
+        workers = node.children()
+        assert len(workers) == 1
+        assert disk.copies()
+        next(stack.enter_context(contextlib.closing(client.maintenance.snapshot())))
+        # The second backup has delivered data without another process, so a thread makes it.
+        assert node.children() == workers
         nodes.stop("n1")
     assert disk.copies() == []
 
