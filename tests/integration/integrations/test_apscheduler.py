@@ -372,16 +372,21 @@ def test_a_start_that_fails_in_an_outage_leaves_nothing_running(endpoints, raftk
     scheduler.add_job(int, "interval", seconds=0.05)
     threads_before = set(threading.enumerate())
     clients = []
+    store_threads = set()
 
     def be_unavailable(client, *_, **__):
         clients.append(client)
+        new_threads = set(threading.enumerate()) - threads_before
+        store_threads.update(thread for thread in new_threads if thread.name == "raftkv-apscheduler")
         raise Unavailable("the cluster is down")
 
     with monkeypatch.context() as outage:
         outage.setattr(Client, failing_call, be_unavailable)
         with pytest.raises(Unavailable):
             scheduler.start()
-    for thread in set(threading.enumerate()) - threads_before:
+    # The store's thread was running when the call failed.
+    assert len(store_threads) == 1
+    for thread in store_threads | (set(threading.enumerate()) - threads_before):
         if thread.name == "raftkv-apscheduler":
             thread.join(10)
             assert not thread.is_alive()
