@@ -33,6 +33,7 @@ from tests.support.waiting import eventually, until
 pytestmark = pytest.mark.integration
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
+LOSS_WARNING = "leadership has ended"
 ON_ETCD_TOO = pytest.mark.parametrize(
     "endpoints", ["raftkv_cluster", pytest.param("etcd", marks=[pytest.mark.system, pytest.mark.full])], indirect=True
 )
@@ -247,8 +248,22 @@ def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path, caplog):
 
 
 @pytest.mark.full
+def test_a_scheduler_that_loses_its_lease_warns_and_leads_again(start, blocking_client, caplog):
+    scheduler = start()
+    scheduler.add_job(int)
+    until(lambda: start.ran)
+    (leader_key,) = blocking_client.range("app/.group/leader/", prefix=True).items
+    blocking_client.revoke_lease(leader_key.lease)
+    until(lambda: LOSS_WARNING in caplog.text)
+    scheduler.add_job(int, id="later")
+    until(lambda: "later" in dict(start.ran))
+
+
+@pytest.mark.full
 @pytest.mark.timeout(1800)
 def test_ten_thousand_jobs_run_and_change_hands(start, blocking_client, caplog):
+    """Each job runs once across a handover, and neither scheduler is so busy that it loses its lease of 10 s."""
+
     def wait_for_runs(count):
         """Wait for `count` runs. The time limit applies to each hundred runs, so a slow machine passes."""
         while (done := len(start.ran)) < count:
@@ -268,7 +283,7 @@ def test_ten_thousand_jobs_run_and_change_hands(start, blocking_client, caplog):
     old.shutdown()
     wait_for_runs(10_001)
     assert len(start.ran) == len(set(start.ran)) == 10_001
-    assert "leadership has ended" not in caplog.text
+    assert LOSS_WARNING not in caplog.text
 
 
 def test_outcomes_appear_in_jobs(start, jobs, tmp_path):
