@@ -35,10 +35,12 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import select
 import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import psutil
 import pytest
@@ -368,9 +370,13 @@ def test_a_helper_can_be_kept_for_the_commands_orderly_stop(shell, helper):
 
 @pytest.mark.full
 def test_a_loss_stops_the_command_although_nobody_reads_stderr(shell):
+    """`yes` fills the pipe that is also raftkv's stderr. raftkv's warning about the loss must not block the kill."""
     command = shell.command("yes >&2 & ./step", grace="10ms")
     shell.open("sh", "-c", f"{command} 2>&1 | ./step neighbour", in_terminal=False)
     shell.pid()
+    # The pipe is the neighbour's stdin. It is full once it is no longer writable.
+    with Path(f"/proc/{shell.pid('neighbour')}/fd/0").open("wb") as pipe:
+        until(lambda: not select.select([], [pipe], [], 0)[1], "a full pipe")
     shell.stop("loss")
     wait_gone([shell.pid()])
 
