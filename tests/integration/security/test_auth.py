@@ -162,7 +162,8 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
 async def test_an_old_version_delays_the_first_user_and_cannot_return(first_release: Release) -> None:
     """No role can be added while one node runs the first release, which has no authentication.
 
-    After the upgrade, that release refuses the data directory, whose Raft log then has a newer format.
+    After the upgrade, that release refuses the data directory, whose Raft log then has a newer format. That refusal
+    does not depend on authentication. tests/unit/state/test_restrictions.py checks that users raise the state's format.
     """
     old = first_release.command
     async with AsyncLocalCluster(2, command=old) as cluster:
