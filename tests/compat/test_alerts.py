@@ -279,6 +279,7 @@ def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name, operator):
             await member.crash()
             member.start()
             member.node.runtime.start = lambda: None
+            # The cut keeps the leader's messages away from the half-started node.
             virtual.network.cut(virtual.leaders()[0].name, member.name, LONG_S)
 
     fires(cause())

@@ -73,6 +73,7 @@ class BenchTarget:
         before = self.revision()
         with subprocess.Popen(command, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
             try:
+                # The preparation takes only a few revisions, so most of these twelve come from the load.
                 until(lambda: self.revision() > before + 12 or process.poll() is not None, "some writes")
                 yield process
             finally:

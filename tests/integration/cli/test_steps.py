@@ -2,9 +2,9 @@
 
 raftkv forwards a signal to all processes of its command that are still in its session. Once the command has exited, the
 rest get SIGTERM, and SIGKILL after the grace period. Only then is the lock released. `raftkv lock` exits with the
-command's code, which is 143 for SIGTERM, or with 125 if the lock was lost. `raftkv cron` exits after a signal, and then
-with 0, whatever became of the run. The command gets RAFTKV_GUARD in its environment, which is unique to the lock's
-holder, and by which raftkv can recognize the command's orphans.
+command's code, which is 143 for SIGTERM, or with 125 if the lock was lost. `raftkv cron` goes on until it gets a
+signal, and then exits with 0, whatever became of the run. The command's environment has RAFTKV_GUARD, whose value is
+unique to the lock's holder. raftkv can recognize the command's orphans by that variable.
 
 `shell.start(script, in_terminal, *options)` runs a script under a real `raftkv lock`, or another `runner`, with a grace
 period of 10 min. In the script, `./step NAME` records each signal, and runs until `shell.end(NAME)`. The default NAME

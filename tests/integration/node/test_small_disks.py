@@ -388,6 +388,7 @@ def test_a_needed_node_with_half_of_its_reserve_gone_catches_up(tmp_path, disks,
         nodes.wait_logged("n3", "disk_nearly_full")
         for number in [*range(20)] * rounds:
             revision = client.put(f"data/{number:03}", value(number)).revision
+        # This drops the overwritten values, so that a snapshot has only the 10 MiB of the 20 current ones.
         client.compact(revision)
         nodes.kill("n2")
         assert client.delete("data/000").deleted == 1

@@ -438,7 +438,10 @@ def test_the_deadline_needs_no_main_thread(start: Start, kind: str) -> None:
 
 
 def test_a_background_task_resigns_while_the_main_thread_waits(start: Start, blocking_client: Client) -> None:
-    """The task in the `with` block gives up its leadership, so its job has no `runner`. The process then ends early."""
+    """The task in the `with` block gives up its leadership, so its job has no `runner`.
+
+    No other work is running, so the watcher thread then ends the process without waiting for the grace period.
+    """
     worker = stuck_worker(start, "with", grace_s=600)
     worker.terminate()
     assert worker.wait(100) == EXITED
@@ -705,7 +708,7 @@ def test_a_blocking_task_leaves_nothing_under_a_quota(blocking_client: Client) -
 def test_a_blocking_lock_decorates_whatever_is_callable(blocking_client: Client) -> None:
     """A lock decorates a class, a staticmethod object and a context manager function, and each still works.
 
-    The last causes a warning, because the body of a context manager runs only after the call, when the lock is
+    The last causes a warning, because the body of a context manager runs only after the call, when the lock has been
     released.
     """
     lock = blocking_client.lock("l", ttl=600)
