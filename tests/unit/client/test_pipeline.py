@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.client import AsyncClient, DeadlineExceeded, RequestTooLarge
+from raftkv.client import AsyncClient, Closed, DeadlineExceeded, RequestTooLarge
 from raftkv.client.calls import pipeline
 from raftkv.client.calls import session as sessions
 from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, Pipeline
@@ -385,6 +385,23 @@ async def test_calls_that_wait_for_room_become_unary_calls_if_there_is_no_stream
     async with asyncio.timeout(10):
         await asyncio.gather(*(client.put(f"k{number}", "v", timeout=None) for number in range(5)))
     assert sum(node.count("Put") for node in fake_cluster.nodes) == 5
+
+
+async def test_a_call_that_waits_for_room_at_the_close_leaves_no_timer(
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second put gets its slot only after the close. A timer for its deadline would keep the client in memory."""
+    monkeypatch.setattr(pipeline, "CALLS_MAX", 1)
+    for node in nodes_of(fake_cluster):
+        node.rule = puts_only("mute", 1000)
+    client = make_client(timeout=3600)
+    puts = asyncio.gather(client.put("a", "v"), client.put("b", "v"), return_exceptions=True)
+    await eventually(lambda: table.executed == [b"a"])
+    limiter = client._context.pool.shared(Pipeline)._limiter
+    await client.close()
+    _, second = await puts
+    assert isinstance(second, Closed)
+    assert limiter._timer is None
 
 
 @given(st.lists(st.integers(0, WINDOW * 2), max_size=300))
