@@ -18,11 +18,12 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
 
+import grpc
 import pytest
 
 from raftkv.client import AsyncClient, Timeout
 from tests.support.patience import make_sdk_patient
-from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy, failing
 from tests.unit.client.leasing import FakeEtcd, LeaseClock, start_fake_etcd
 from tests.unit.client.relayed_node import RelayedNode
 from tests.unit.client.session_nodes import Table, with_sessions
@@ -159,6 +160,14 @@ def real_node(virtual: Any, run: Run) -> Iterator[RelayedNode]:
     run(node.start())
     yield node
     run(node.stop())
+
+
+@pytest.fixture
+def node_without_lock_rpc(real_node: RelayedNode) -> RelayedNode:
+    """A real node whose relay refuses the `Lock` RPC as a proxy may, so that a waiter falls back to a watch."""
+    real_node.script = failing(grpc.StatusCode.UNIMPLEMENTED, "unknown service", only="Lock")
+    real_node.waiting_call = "Watch"
+    return real_node
 
 
 @pytest.fixture(params=["real_node", "fake_etcd"])

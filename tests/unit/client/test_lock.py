@@ -325,9 +325,12 @@ async def test_a_lock_that_ran_out_names_the_node_that_did_not_answer(
 
 
 # --- waiting ----------------------------------------------------------------------------------------------------------
-# A waiter waits inside the call `server.waiting_call`, which is the `Lock` RPC on raftkv and a watch on etcd.
+# A waiter waits inside the call `server.waiting_call`, which is the `Lock` RPC on raftkv and a watch on etcd. It also
+# uses a watch if raftkv refuses that RPC, and two tests have a third run for this case.
+WAYS_TO_WAIT = pytest.mark.parametrize("server", ["real_node", "fake_etcd", "node_without_lock_rpc"], indirect=True)
 
 
+@WAYS_TO_WAIT
 async def test_a_waiter_whose_lease_runs_out_raises_even_if_no_node_can_be_reached(
     client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
@@ -342,6 +345,7 @@ async def test_a_waiter_whose_lease_runs_out_raises_even_if_no_node_can_be_reach
             await waiter
 
 
+@WAYS_TO_WAIT
 async def test_a_waiter_gets_the_lock_when_the_holder_releases_it(client: AsyncClient, server: Server) -> None:
     holder = await client.lock("x").acquire()
     waiter = asyncio.create_task(client.lock("x").acquire())
@@ -405,7 +409,7 @@ async def test_a_cluster_that_does_not_answer_is_not_taken_for_another_holder(
 async def test_a_waiter_says_that_the_lock_is_taken_only_if_the_cluster_still_answers(
     client: AsyncClient, server: Server
 ) -> None:
-    """At its timeout, a waiter reads the queue in a transaction. The second waiter gets no response to that."""
+    """One second before its timeout, a waiter reads the queue in a transaction. The second waiter gets no response."""
     async with client.lock("x"):
         with pytest.raises(LockTimeout, match=r"x was not free within 1\.1 s"):
             await client.lock("x", timeout=1.1).acquire()
