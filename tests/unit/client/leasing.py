@@ -1,4 +1,4 @@
-"""A fake etcd with what locks and elections need: leases, watches of deletions, and conditions on create revisions.
+"""A fake etcd with what locks and elections need: leases, watches of deletions, and conditions in transactions.
 
 The SDK and the transport are real, and the server is faked, as in fake_cluster.py. No lease runs out by itself here.
 `FakeEtcd.revoke` ends a lease at the server, and `LeaseClock` moves the time of its holder.
@@ -9,6 +9,7 @@ The SDK and the transport are real, and the server is faked, as in fake_cluster.
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -21,6 +22,19 @@ from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Refused, Servi
 
 MakeClient = Callable[..., AsyncClient]
 NO_LEASE = Refused(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
+FIELDS = {
+    kv_pb2.Compare.VERSION: "version",
+    kv_pb2.Compare.CREATE: "create_revision",
+    kv_pb2.Compare.MOD: "mod_revision",
+    kv_pb2.Compare.VALUE: "value",
+    kv_pb2.Compare.LEASE: "lease",
+}
+RELATIONS = {
+    kv_pb2.Compare.EQUAL: operator.eq,
+    kv_pb2.Compare.GREATER: operator.gt,
+    kv_pb2.Compare.LESS: operator.lt,
+    kv_pb2.Compare.NOT_EQUAL: operator.ne,
+}
 
 
 class LeaseClock:
@@ -76,12 +90,13 @@ class LeasingCluster(FakeCluster):
         return response
 
     def txn(self, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
-        """Run a transaction. It compares only create revisions and versions for equality, as locks do."""
+        """Run a transaction. A comparison of a missing key sees zeros."""
         holds = True
         for compare in request.compare:
             found = [self.data[key] for key in self._keys(compare)] or [kv_pb2.KeyValue()]
-            field = "version" if compare.target == kv_pb2.Compare.VERSION else "create_revision"
-            holds = holds and all(getattr(kv, field) == getattr(compare, field) for kv in found)
+            field = FIELDS[compare.target]
+            relation = RELATIONS[compare.result]
+            holds = holds and all(relation(getattr(kv, field), getattr(compare, field)) for kv in found)
         plain = kv_pb2.TxnRequest(success=request.success if holds else request.failure)
         response = super().txn(plain)
         response.succeeded = holds

@@ -1,4 +1,4 @@
-"""Elections: what a leader sees when it has lost its leadership.
+"""Elections: what a leader can do, and what it sees when it has lost its leadership.
 
 Each test runs twice in virtual time: on a real raftkv node, and on a fake etcd. `server.delete` deletes a key as
 another client would. The fixture `clock` stops the clock by which the client judges its leases, so advancing it by the
@@ -30,6 +30,13 @@ async def guard(leadership: Leadership) -> None:
 
 async def proclaim(leadership: Leadership) -> None:
     await leadership.proclaim("still me")
+
+
+async def test_a_leader_replaces_its_value_by_proclaiming(client: AsyncClient) -> None:
+    async with client.election("x").campaign("first") as leadership:
+        await leadership.proclaim("second")
+        item = await client.get(leadership.key)
+        assert item.value == b"second"
 
 
 @pytest.mark.parametrize("ask", [look, guard, proclaim])
