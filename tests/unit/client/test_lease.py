@@ -128,10 +128,7 @@ async def test_a_lease_is_revoked_once_even_if_it_is_abandoned_twice(client: Asy
 async def test_a_short_lease_is_checked_as_soon_as_its_renewal_should_be_confirmed(
     client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
-    """The renewing task wakes after a third of the TTL to renew, and after another sixth to check for the response.
-
-    A sixth of this TTL is less than 0.5 s, the longest sleep of the task.
-    """
+    """The renewing task wakes after a third of the TTL to renew, and after another sixth to check for the response."""
     server.renewing.clear()
     lease = await client.lease(2)
     keepalive = client._context.pool.shared(LeaseKeepAlive)

@@ -1,9 +1,9 @@
 """Writes over the session stream: how they are sent, and to which node.
 
-The tests run in virtual time. The fixture `table` starts three fake raftkv nodes, of which the first leads. They share
-a table of sessions, whose `executed` lists the keys that were really put, and whose `answers` has an entry for each
-open session. A node records the `requests` of its session streams and the sizes of their `batches`, and `count` counts
-its RPCs.
+Each test runs in virtual time with raftkv's own channel, and again in real time with grpc.aio's. The fixture `table`
+starts three fake raftkv nodes, of which the first leads. They share a table of sessions, whose `executed` lists the
+keys that were really put, and whose `answers` has an entry for each open session. A node records the `requests` of its
+session streams and the sizes of their `batches`, and `count` counts its RPCs.
 
 A node's `rule` decides the fate of each request. "break" executes it and then breaks the stream, "break-before" breaks
 the stream first, "mute" executes it without a response, and a `refusal` (with a reason, a gRPC code, and whether it was

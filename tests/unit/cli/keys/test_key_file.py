@@ -1,6 +1,6 @@
 """The files that `import` reads: raftkv's own export, `etcdctl get -w json`, and `consul kv export`.
 
-`OURS`, `KVS` and `CONSUL` hold the same three `PAIRS` in these formats. The last two use base64.
+`OURS`, `KVS` and `CONSUL` hold the same three `PAIRS` in these formats. The last two have every value in base64.
 """
 
 from __future__ import annotations
