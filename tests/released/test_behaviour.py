@@ -159,8 +159,9 @@ def test_the_tests_of_a_release_pass(
 
 def examples_in(folder: Path) -> dict[str, tuple[str, str]]:
     """The source of each example, and the last line of its output according to the tests beside it, if they say."""
-    (test,) = folder.glob("tests/integration/**/test_*examples.py")
-    table = test.read_text().partition("ON_A_CLUSTER = ")[2].partition("\n}")[0]
+    tests = [path.read_text() for path in folder.glob("tests/integration/**/test_*examples.py")]
+    (test,) = [text for text in tests if "ON_A_CLUSTER = " in text]
+    table = test.partition("ON_A_CLUSTER = ")[2].partition("\n}")[0]
     last_lines = ast.literal_eval(table + "}")
     return {
         path.stem: (essence_of(ast.parse(path.read_text())), last_lines.get(path.stem, ""))
