@@ -42,7 +42,7 @@ OTHER_FILES = re.compile(
     r'(ROOT|parents\[\d\]|parent\.parent) / (?!"bench" / "etcd_node|"\.venv-etcd)|ROOT\.r?glob|\(ROOT\)'
     r"|cwd=(ROOT|root|Path\(__file__)|Path\((raftkv|recipes)\.__file__|\b(from|import) (bench|raftkv_examples)\b"
 )
-FAULT = re.compile(r"(?<!\bos)(?<!jobs)\.(kill|kill_leaders|pause|power_cut|inject|upgrade)(\([^)]|,)")
+FAULT = re.compile(r"(?<!\bos)(?<!jobs)\.(kill|kill_and_restart|kill_leaders|pause|power_cut|inject|upgrade)(\([^)]|,)")
 STARTS_NODES = re.compile(
     r"\b((Async)?LocalCluster|(Operated)?Nodes|Site|running_cluster|cluster_with_auth)\(|raftkv_(fresh_cluster|cluster_factory)"
     r'|"(up|demo|chaos|node)"|\bNODE\b'

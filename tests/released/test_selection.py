@@ -58,6 +58,7 @@ def verdict(*arguments):
         ("", "raftkv.Client('127.0.0.1:1')", "names a fixed address"),
         ("", 'run("-m", "raftkv", "get", "k")', "runs a command without a cluster"),
         ("raftkv_cluster", "raftkv_cluster.kill('leader')", "kills or disturbs nodes"),
+        ("raftkv_cluster", "pace.kill_and_restart(raftkv_cluster, 'leader')", "kills or disturbs nodes"),
         ("raftkv_fresh_cluster", "pass", "starts nodes of its own"),
         ("raftkv_client", "assert time.monotonic() - began < 1", "measures time"),
     ],
