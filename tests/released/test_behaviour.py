@@ -59,6 +59,10 @@ def files_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
             hurried = folder / "tests/integration/workflows/test_once.py"
             call = 'once(other, key="id", timeout={})'
             hurried.write_text(hurried.read_text().replace(call.format(0.1), call.format(2)))
+        # Two doubles of `commit` omit its public options. A queue's `get` passes `timeout`, so they must take it.
+        for path in folder.glob("tests/integration/**/test_interrupted_calls.py"):
+            text = path.read_text().replace("(branches: Any) ->", "(branches: Any, **options: Any) ->")
+            path.write_text(text.replace("await commit(branches)", "await commit(branches, **options)"))
         (folder / "raftkv").symlink_to(ROOT / "raftkv")
         if (folder / VIRTUAL).exists():
             shutil.rmtree(folder / VIRTUAL)
