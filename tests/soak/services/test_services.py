@@ -276,10 +276,10 @@ MUTANTS = (
     (a_lock_with_a_holder_seems_free, 6),
     (a_new_member_is_never_promoted, 0),
     (a_clean_stop_leaves_half_a_batch, 16),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 28),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 32),
     (a_lease_is_renewed_although_it_ends_behind_a_large_command, 4),
     (reads_skip_the_quorum, 2),
-    (watches_skip_what_a_snapshot_brings, 10),
+    (watches_skip_what_a_snapshot_brings, 22),
     (waiters_overtake_their_predecessors, 2),
     (waiters_sleep_through_a_release, 38),
     (watches_outlive_their_permission, 6),
@@ -289,7 +289,7 @@ MUTANTS = (
     (the_sweep_goes_too_far, 32),
     (a_refresh_counts_before_it_is_confirmed, 17),
     (readers_see_half_a_batch, 10),
-    (a_heartbeat_sent_asleep_reaches_nobody, 1),
+    (a_heartbeat_sent_asleep_reaches_nobody, 5),
     (a_prolonged_sleep_ends_late, 1),
 )
 
