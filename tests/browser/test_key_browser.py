@@ -138,6 +138,7 @@ def test_an_edit_changes_only_what_was_typed(page: Page, url: str, client: Clien
         page.locator(".folder-list").get_by_role("link", name=str(number), exact=True).click()
         expect(page.locator(".key-name")).to_have_text(f"exact/{number}")
         click(page, "Edit")
+        expect(page.get_by_role("textbox", name="Value")).to_be_focused()
         page.keyboard.type("é")
         page.keyboard.press("Control+Enter")
         expect(page.get_by_text("Version 2")).to_be_visible()
@@ -178,6 +179,8 @@ def test_a_large_value_is_cut_only_on_screen(page: Page, url: str, client: Clien
 def test_a_conflict_shows_both_values(page: Page, url: str, client: Client) -> None:
     visit(page, url, "c/")
     click(page, "New key")
+    # The editor opens a moment after the click, and keys that are typed before that are lost.
+    expect(page.get_by_role("textbox", name="Key", exact=True)).to_be_focused()
     page.keyboard.type("key")
     page.get_by_role("textbox", name="Value").fill("first")
     click(page, "Save")
