@@ -53,6 +53,10 @@ async def test_a_leader_with_the_only_slow_disk_makes_room() -> None:
         AsyncClient(cluster.endpoints, timeout=60) as client,
     ):
         leader = await cluster.wait_leader()
+        # A node with a fast disk writes on its event loop. A stall there would silence the leader, and the followers
+        # would replace it before it could step down. One slightly slow write moves the later writes to a thread.
+        await cluster.inject("slow-disk", leader, 0.02)
+        await client.put("k", "v")
         await cluster.inject("slow-disk", leader, 3)
 
         async def write() -> None:
