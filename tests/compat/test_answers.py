@@ -255,12 +255,18 @@ def operators(at: Revision) -> Iterator[Request]:
     for target in (0, 55):
         yield "Maintenance/MoveLeader", maintenance_pb2.MoveLeaderRequest(targetID=target)
     yield "Maintenance/Defragment", maintenance_pb2.DefragmentRequest()
+    # etcd may answer a change of membership before its Raft has marked it as applied, and until then drops the next
+    # change in silence. A linearizable read is answered only after that mark.
+    settle = "KV/Range", Range(key=b"absent")
     for urls in ([], [""], ["http://"], ["x"], ["http://127.0.0.1"], ["http://127.0.0.1:1/x"], ["127.0.0.1:5"]):
         yield "Cluster/MemberAdd", cluster_pb2.MemberAddRequest(peerURLs=urls)
         yield "Cluster/MemberUpdate", cluster_pb2.MemberUpdateRequest(ID=55, peerURLs=urls)
+        yield settle
     for member in (0, 55):
         yield "Cluster/MemberRemove", cluster_pb2.MemberRemoveRequest(ID=member)
+        yield settle
         yield "Cluster/MemberPromote", cluster_pb2.MemberPromoteRequest(ID=member)
+        yield settle
 
 
 def users(at: Revision) -> Iterator[Request]:
