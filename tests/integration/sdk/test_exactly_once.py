@@ -201,11 +201,20 @@ async def test_sessions_survive_snapshots_and_restarts_of_all_nodes() -> None:
         await eventually(lambda: installed_a_snapshot(cluster, late))
         await cluster.wait_healthy()
 
+        async def repeat(talk: Talk, seq: int) -> int:
+            """Send a put again, and return its revision."""
+            # With so short a log, a lagging follower may get the put's entry inside another snapshot, and then cannot
+            # know the result. The protocol asks its caller to send the same request again.
+            async with asyncio.timeout(60):
+                while (response := await talk.put("once", session, seq)).error.reason == "OUTCOME_HIDDEN":
+                    pass
+            return revision_of(response)
+
         async def repeated_everywhere() -> None:
             """Each node answers from its own state, and as the first time."""
             for name in cluster.names:
                 talk = Talk(cluster.endpoint(name))
-                assert [revision_of(await talk.put("once", session, seq)) for seq in range(1, 33)] == first, name
+                assert [await repeat(talk, seq) for seq in range(1, 33)] == first, name
                 await talk.close()
 
         await repeated_everywhere()
