@@ -56,8 +56,8 @@ from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmRequest
 from raftkv.raft.types import NodeId
 from raftkv.replica.comparison import Finding, judge
 from raftkv.replica.scrub import Scrub, ScrubPass, ScrubReport, ScrubRequest, needs_pass
-from raftkv.state.consistency import DIGEST_FORMAT
-from raftkv.state.hashing import HASH_FORMAT, RecentHashes
+from raftkv.state.integrity.consistency import DIGEST_FORMAT
+from raftkv.state.integrity.hashing import HASH_FORMAT, RecentHashes
 from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
 
 ROUND_PAUSE_S = 20.0

@@ -1,9 +1,9 @@
 """The *scrub*, a background check of all stored data, which finds damage that the rolling hash of changes cannot.
 
 A *pass* checks the records in a consistent view of the state against each other, and hashes their content
-(`raftkv.state.consistency`). The leader asks all members for a pass at the last index of its log. Its request precedes
-all later entries on each stream, so no member is past that index yet. Each member takes its view at that index, and
-then works at its own pace.
+(`raftkv.state.integrity.consistency`). The leader asks all members for a pass at the last index of its log. Its request
+precedes all later entries on each stream, so no member is past that index yet. Each member takes its view at that
+index, and then works at its own pace.
 
 A member keeps the result, and adds it to each of its replies in `raftkv.replica.corruption_check`. So the result
 survives a change of leader. If a member gets no request, because it has no leader or the leader runs an older version,
@@ -17,9 +17,9 @@ from collections.abc import Callable, Collection, Generator
 from dataclasses import dataclass
 
 from raftkv.common.unreadable import Unreadable
-from raftkv.state.consistency import DIGEST_FORMAT, StateInconsistent, digest_steps
 from raftkv.state.index.check import agrees_with_store
 from raftkv.state.index.live_index import LiveIndex
+from raftkv.state.integrity.consistency import DIGEST_FORMAT, StateInconsistent, digest_steps
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import KeyValueView
 

@@ -32,7 +32,7 @@ from raftkv.rpc.trailers import (
 from raftkv.server import errors
 from raftkv.server.errors import Executed, TimeoutKind
 from raftkv.server.logs.unexpected import log_error
-from raftkv.state.prefix_quotas import QUOTAS_MAX
+from raftkv.state.records.prefix_quotas import QUOTAS_MAX
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.validate import InvalidCode, InvalidRequest
 

@@ -32,9 +32,9 @@ from raftkv.sim.clock import UNITS_PER_TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
 from raftkv.sim.history import READ_KINDS, Answer, Outcome, SimOperation
 from raftkv.sim.lease_host import InternalCall, SimLeaseHost
-from raftkv.state import unfinished
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
+from raftkv.state.writing import unfinished
 
 MISSED_TICKS_MAX = 5
 """After a pause, a process catches up on at most this many ticks, like the server's runtime."""

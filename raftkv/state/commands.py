@@ -50,7 +50,8 @@ CALL_LAYOUT = "<QQQB"
 """The fields of a SESSION_CALL before the payload of its command, as a `struct` format."""
 _CALL = struct.Struct(CALL_LAYOUT)
 _CALL_BYTES = _CALL.size
-# The size of an *identity*, which consists of the first two fields of an AS_USER command. See `raftkv.state.auth`.
+# The size of an *identity*, which consists of the first two fields of an AS_USER command. See
+# `raftkv.state.records.auth`.
 IDENTITY_BYTES = 16
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 BUMP_MIN = 1_000_000_000

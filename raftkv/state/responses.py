@@ -27,9 +27,9 @@ from raftkv._pb.kv_pb2 import (
 )
 from raftkv.state.index.encoded import KVS_TAG, encode_key, varint
 from raftkv.state.index.pages import Pair
-from raftkv.state.keys import CHANGE_ID
-from raftkv.state.mvcc import Reader
-from raftkv.state.ranges import LISTED_KEYS_PER_COST, Output, TooLarge, fill_range
+from raftkv.state.layout.keys import CHANGE_ID
+from raftkv.state.reading.mvcc import Reader
+from raftkv.state.reading.ranges import LISTED_KEYS_PER_COST, Output, TooLarge, fill_range
 from raftkv.state.results import LazyResponse, Read, ReadResponse
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 

@@ -26,7 +26,7 @@ from raftkv._pb.quota_pb2 import QuotaDeleteResponse
 from raftkv._pb.state_pb2 import SessionOpened
 
 if TYPE_CHECKING:
-    from raftkv.state.mvcc import Reader
+    from raftkv.state.reading.mvcc import Reader
 
 
 class RefusalCode(enum.IntEnum):

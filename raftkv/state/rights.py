@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
-from raftkv.state.keys import key_interval
+from raftkv.state.layout.keys import key_interval
 
 Span = tuple[bytes, bytes | None]
 """A half-open range of keys, (start, stop). A stop of None means that there is no upper bound."""

@@ -23,7 +23,7 @@ from raftkv._pb import (
     usage_pb2,
     watch_pb2,
 )  # fmt: skip
-from raftkv.state.keys import prefix_end
+from raftkv.state.layout.keys import prefix_end
 
 METHODS = {
     method.name: method

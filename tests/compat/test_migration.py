@@ -16,7 +16,7 @@ import pytest
 from raftkv import Client
 from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.state.keys import STATE_KEY, StateHeader
+from raftkv.state.layout.keys import STATE_KEY, StateHeader
 from tests.support.clusters import Etcdctl, etcd_program, get_json
 from tests.support.commands import NODE, run_raftkv
 from tests.support.kinds import ETCDS

@@ -12,8 +12,8 @@ import pytest
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv.common.lock_keys import join_txn
-from raftkv.state.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.commands import Group, encode_batch
+from raftkv.state.records.auth import IDENTITY, NODE_IDENTITY
 from tests.support.released import LAST, TODAY, unpack_once
 from tests.unit.state.driver import KINDS, AsUser, command
 from tests.unit.state.ops import LEASES, Chooser, Ops

@@ -34,7 +34,9 @@ from raftkv.replica import corruption_check, scrub
 from raftkv.server.disk import scrubber
 from raftkv.server.runtime import runtime
 from raftkv.server.snapshots.checked import CheckedRecords
-from raftkv.state import consistency, keys, machine
+from raftkv.state import machine
+from raftkv.state.integrity import consistency
+from raftkv.state.layout import keys
 from tests.support.virtual.cluster import Cluster, Member
 from tests.support.virtual.disk import Sender
 

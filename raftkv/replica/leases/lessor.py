@@ -3,8 +3,8 @@
 The timers start when a leader applies the first entry of its term, and stop when it loses leadership. In between, the
 leader regularly calls `Lessor.take_due`, which returns the log entries to propose, such as expiries.
 
-The log replicates the leases and their time to live (TTL), but not their deadlines; see `raftkv.state.leases`. Only the
-leader tracks deadlines, in memory and on a monotonic clock. Each keepalive extends a deadline:
+The log replicates the leases and their time to live (TTL), but not their deadlines; see `raftkv.state.records.leases`.
+Only the leader tracks deadlines, in memory and on a monotonic clock. Each keepalive extends a deadline:
 
     deadline = latest of (grant, last renewal, start of this leadership) + time to live + grace
 
@@ -72,8 +72,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftkv.replica.leases.deadlines import Deadlines
-from raftkv.state.leases import LeaseChange, LeaseEvent, LeaseRecord
-from raftkv.state.sessions import SessionChange, SessionEvent
+from raftkv.state.records.leases import LeaseChange, LeaseEvent, LeaseRecord
+from raftkv.state.records.sessions import SessionChange, SessionEvent
 
 GRACE_S = 0.5
 GRACE_TTL_FRACTION = 0.02

@@ -29,8 +29,8 @@ from raftkv.server.health.verdict import Needs
 from raftkv.server.logs.security import Refusals, log_audit
 from raftkv.server.node_api import NodeApi
 from raftkv.server.settings.jwt_settings import load_jwt_settings
-from raftkv.state.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
 from raftkv.state.commands import CommandKind, encode_as_user
+from raftkv.state.records.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.rights import ALL_RIGHTS, Rights
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from raftkv._pb.state_pb2 import StoredUser
 from raftkv.server.settings.jwt_settings import JwtSettings
 from raftkv.server.tasks import Clock
-from raftkv.state.auth import IDENTITY, AuthState
+from raftkv.state.records.auth import IDENTITY, AuthState
 
 CACHED_TOKENS_MAX = 20_000
 """The size of the cache of verified tokens. Only the cache knows when a simple token was last used. After an eviction,

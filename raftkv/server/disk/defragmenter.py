@@ -14,7 +14,7 @@ from raftkv.server.disk.state_meter import StateMeter
 from raftkv.server.errors import NoRoom, Stopping
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.tasks import Spawn, to_thread_uncancellable
-from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
+from raftkv.state.layout.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, COMPACTION_EDGES_BYTES
 
 PART_BYTES_MAX: Final = 64 << 20

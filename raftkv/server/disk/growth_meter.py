@@ -21,9 +21,9 @@ from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.settings.retention import parse_retention
 from raftkv.server.tasks import Clock, NewExecutor, Spawn
+from raftkv.state.layout.usage import Folder, LargestFolders, Position, scan_part
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import KeyValueView
-from raftkv.state.usage import Folder, LargestFolders, Position, scan_part
 
 STEP_COST: Final = 500
 """The amount of work in one step of the scan over the keys. A step takes a few milliseconds."""

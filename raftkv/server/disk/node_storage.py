@@ -37,8 +37,8 @@ from raftkv.server.logs.exceptions import location_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
-from raftkv.state import unfinished
 from raftkv.state.machine import Results, StateMachine
+from raftkv.state.writing import unfinished
 from raftkv.storage import ballast, set_aside, store_identity, uncut_state
 from raftkv.storage.data_dir import (
     GROWTH_NAME,

@@ -14,8 +14,8 @@ from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.load.limits import stored_results_max
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.tasks import Spawn
+from raftkv.state.layout.size import count_steps
 from raftkv.state.machine import StateMachine
-from raftkv.state.size import count_steps
 
 REMEASURE_SHARE: Final = 0.001
 """The state's files are measured again once this fraction of their size has been written."""

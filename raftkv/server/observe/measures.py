@@ -13,7 +13,7 @@ from typing import Final
 
 from raftkv.raft.types import NodeId
 from raftkv.server.tasks import Clock
-from raftkv.state.operations import Operations
+from raftkv.state.writing.operations import Operations
 
 BOUNDS_S: Final = tuple(0.001 * 2.0**power for power in range(-3, 14))
 """Upper bounds of the histogram buckets, from 125 microseconds to 8 seconds. They include all bounds of etcd's disk

@@ -29,7 +29,7 @@ from raftkv.server.recovery import preserved
 from raftkv.server.recovery.restore import RestoreFailed
 from raftkv.server.tasks import in_stoppable_thread, to_thread_uncancellable
 from raftkv.state.commands import CommandKind
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.results import Refusal
 from raftkv.storage.set_aside import mark_reported, unreported
 

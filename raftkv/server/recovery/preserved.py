@@ -31,9 +31,9 @@ from raftkv.common.node_files import COPY
 from raftkv.common.own_files import make_scratch_folder, remove_folder, write_own_file
 from raftkv.server.recovery.restore import RestoreFailed
 from raftkv.server.recovery.survivors import recover_state
-from raftkv.state.keys import CHANGE_ID, RECORD_HEAD, RECORD_PREFIX
-from raftkv.state.mvcc import Reader
-from raftkv.state.restoring import read_state_header
+from raftkv.state.backups.restoring import read_state_header
+from raftkv.state.layout.keys import CHANGE_ID, RECORD_HEAD, RECORD_PREFIX
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.store import StateDamaged
 from raftkv.storage.data_dir import state_directories
 from raftkv.storage.errors import NodeFatal, StoreUnusable

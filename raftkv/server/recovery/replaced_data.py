@@ -13,7 +13,7 @@ from pathlib import Path
 from raftkv.common.node_files import REPLACED, REPLACED_NAME
 from raftkv.common.own_files import Names, entries
 from raftkv.server.recovery.survivors import read_revision
-from raftkv.state.restoring import BUMP_MAX, BUMP_MIN
+from raftkv.state.backups.restoring import BUMP_MAX, BUMP_MIN
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.restoring_in_place import has_node_run, staging_inside
 

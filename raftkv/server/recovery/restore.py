@@ -29,12 +29,9 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import OldClusterSummary, recover_state
 from raftkv.server.settings.config import address_of, cluster_id, did_you_mean_hint, founding_conf, member_id
 from raftkv.server.snapshots.portable import PortableBackup, open_any_backup
-from raftkv.state.consistency import StateInconsistent, header_in, readable
-from raftkv.state.etcd_buckets import Converted as Converted
-from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
-from raftkv.state.mending import Mended as Mended
-from raftkv.state.mending import mend
-from raftkv.state.restoring import (
+from raftkv.state.backups.etcd_buckets import Converted as Converted
+from raftkv.state.backups.etcd_buckets import export_etcd, import_etcd, summarize_etcd
+from raftkv.state.backups.restoring import (
     BUMP_MAX,
     BUMP_MIN,
     BumpOverflow,
@@ -42,6 +39,9 @@ from raftkv.state.restoring import (
     read_state_header,
     summarize,
 )
+from raftkv.state.integrity.consistency import StateInconsistent, header_in, readable
+from raftkv.state.integrity.mending import Mended as Mended
+from raftkv.state.integrity.mending import mend
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal, SnapshotFailed, StoreUnusable
 from raftkv.storage.etcd.bolt import BoltReader, BoltWriter

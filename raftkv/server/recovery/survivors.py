@@ -25,11 +25,11 @@ from raftkv.raft.types import ConfState, EntryKind
 from raftkv.replica import recovery
 from raftkv.replica.admission.history import History
 from raftkv.server.peers.codec import conf_from_wire
-from raftkv.state import unfinished
+from raftkv.state.backups.restoring import replay, summarize
+from raftkv.state.integrity.mending import Mended, mend
 from raftkv.state.machine import StateMachine
-from raftkv.state.mending import Mended, mend
-from raftkv.state.restoring import replay, summarize
 from raftkv.state.store import StateDamaged
+from raftkv.state.writing import unfinished
 from raftkv.storage import store_identity
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
 from raftkv.storage.etcd.etcd_dir import refuse_etcd_dir

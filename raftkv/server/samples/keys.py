@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 
 from raftkv._pb.samples_pb2 import Sample, SampleRequest
 from raftkv.server.samples.sampler import READ_BYTES_MAX, Sampler, StoreWrites, VersionEncoder, add_version, scan_step
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID_BYTES,
     LIVE_KEY_PREFIX,
     RECORD_HEAD,

@@ -25,7 +25,7 @@ from raftkv.server.samples.sampler import (
     split_attachment,
 )
 from raftkv.server.tasks import Clock
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     KEYS_BY_LEASE_PREFIX,
     LEASE_ID,
     LEASE_PREFIX,

@@ -28,7 +28,7 @@ from raftkv.server.samples.sampler import (
     split_attachment,
 )
 from raftkv.server.tasks import Clock
-from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
+from raftkv.state.layout.keys import CHANGE_ID_BYTES, KEY_META, KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
 

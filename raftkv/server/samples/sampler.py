@@ -3,9 +3,10 @@
 A *page* is the list of keys, locks or leases that a dashboard shows. Each item of the list is a *row*.
 A *sample* is the state of a page at one moment, and a *sampler* produces the samples of one page.
 
-Samplers directly read the entries of the state's database. `raftkv.state.keys` describes their layout. In short, each
-change of a key has a *change id* and a *record* with the key and value. Each live key has *metadata*, which starts with
-the id of the key's latest change. Clients receive a change as a *version* (`KeyVersion`), whose `id` is the change id.
+Samplers directly read the entries of the state's database. `raftkv.state.layout.keys` describes their layout. In short,
+each change of a key has a *change id* and a *record* with the key and value. Each live key has *metadata*, which starts
+with the id of the key's latest change. Clients receive a change as a *version* (`KeyVersion`), whose `id` is the change
+id.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from raftkv._pb.samples_pb2 import KeyVersion, Sample
 from raftkv.server.tasks import Clock
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID,
     EXPIRED,
     KEYS_BY_LEASE_PREFIX,

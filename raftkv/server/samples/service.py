@@ -20,7 +20,7 @@ from raftkv.server.samples.locks import LockSampler
 from raftkv.server.samples.sampler import ExpiryTimes, Sampler
 from raftkv.server.services.activity import seconds_to_next_multiple
 from raftkv.server.services.methods import Context, RequiredLogin, Service, ServiceMethod
-from raftkv.state.keys import prefix_end
+from raftkv.state.layout.keys import prefix_end
 
 # The time between two samples.
 INTERVAL_S = 0.1

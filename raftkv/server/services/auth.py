@@ -1,7 +1,7 @@
 """The Auth service, which manages users and roles and serves logins. It is compatible with etcd v3's Auth.
 
-Changes go through the Raft log and are applied by `raftkv.state.auth`. Queries and logins are linearizable reads,
-except for a login with `allow_stale` at a node without a leader.
+Changes go through the Raft log and are applied by `raftkv.state.records.auth`. Queries and logins are linearizable
+reads, except for a login with `allow_stale` at a node without a leader.
 
 `node.machine` is the node's state machine. *Restriction* is the collective term for users, roles and quotas. The *auth
 revision* counts changes to users and roles. Each handler receives its serialized request as `raw`. A handler
@@ -31,8 +31,8 @@ from raftkv.server.load.limits import request_limits
 from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.services.restrictions import propose_restriction
-from raftkv.state.auth import ROOT, AuthState
 from raftkv.state.commands import CommandKind
+from raftkv.state.records.auth import ROOT, AuthState
 from raftkv.state.results import RefusalCode
 from raftkv.state.validate import check_size
 

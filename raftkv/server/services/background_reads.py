@@ -38,15 +38,16 @@ from raftkv.server.errors import (
 from raftkv.server.load.pools import RETRY_AFTER_S
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.response_room import ResponseRoom
-from raftkv.state import hashing, txn
-from raftkv.state.keys import key_interval
-from raftkv.state.leases import keys_of
-from raftkv.state.mvcc import Reader
-from raftkv.state.ranges import TooLarge
+from raftkv.state.integrity import hashing
+from raftkv.state.layout.keys import key_interval
+from raftkv.state.reading.mvcc import Reader
+from raftkv.state.reading.ranges import TooLarge
+from raftkv.state.records.leases import keys_of
 from raftkv.state.responses import Encoder, ResponseBuilder, field_header
 from raftkv.state.results import HashKVResult, LazyResponse, Read, Refused
 from raftkv.state.steps import Steps, TooMuchWork, finish
 from raftkv.state.store import StateDamaged
+from raftkv.state.transactions import txn
 from raftkv.storage.errors import NodeFatal
 
 T = TypeVar("T")

@@ -43,7 +43,7 @@ from raftkv.server.services.methods import Context, Service, ServiceMethod, dead
 from raftkv.server.services.quota import StorageQuota
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import LazyResponse, PutDone, Refusal, Refused, Result, Withheld
-from raftkv.state.txn import is_read_only, is_serializable, needs_space
+from raftkv.state.transactions.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_delete, check_put, check_range, check_size, check_txn
 
 SWEEP_POLL_S = 0.02

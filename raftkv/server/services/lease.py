@@ -48,7 +48,7 @@ from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, Stream, deadline_of
 from raftkv.server.services.quota import StorageQuota
 from raftkv.state.commands import CommandKind
-from raftkv.state.leases import TTL_MS_MIN, granted_ttl_ms
+from raftkv.state.records.leases import TTL_MS_MIN, granted_ttl_ms
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.validate import check_lease_grant, check_size
 

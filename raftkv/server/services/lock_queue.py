@@ -67,7 +67,7 @@ from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.buffers import HistoryGone, Listener
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
-from raftkv.state.keys import prefix_end
+from raftkv.state.layout.keys import prefix_end
 from raftkv.state.results import LazyResponse, Refusal, RefusalCode, Refused
 from raftkv.state.steps import TooMuchWork
 from raftkv.state.validate import check_size, check_txn

@@ -1,6 +1,7 @@
 """The service `raftkv.v1.Quota`, which sets, deletes and lists quotas.
 
-A quota limits the number or the total size of the keys under a prefix. `raftkv.state.prefix_quotas` enforces it.
+A quota limits the number or the total size of the keys under a prefix. `raftkv.state.records.prefix_quotas` enforces
+it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.services.restrictions import propose_restriction
 from raftkv.state.commands import CommandKind
-from raftkv.state.keys import prefix_end
+from raftkv.state.layout.keys import prefix_end
 
 PREFIX_BYTES_MAX = 1024
 

@@ -37,7 +37,7 @@ from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session_stream import Read, RequestHandler, Route, SessionStreamHandler, StreamRequest
 from raftkv.state.commands import CommandKind, encode_session_call
 from raftkv.state.results import Done, LazyResponse, Refusal, RefusalCode, Refused, Result
-from raftkv.state.txn import is_read_only, is_serializable, needs_space
+from raftkv.state.transactions.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_session_call, check_session_open
 
 SESSIONS_MAX = 50_000

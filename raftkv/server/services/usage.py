@@ -13,9 +13,9 @@ from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.services.quota import StorageQuota
-from raftkv.state.keys import CHANGE_ID_BYTES, key_interval
-from raftkv.state.mvcc import Reader
-from raftkv.state.usage import Position, scan_part
+from raftkv.state.layout.keys import CHANGE_ID_BYTES, key_interval
+from raftkv.state.layout.usage import Position, scan_part
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.validate import check_range
 
 PART_COST: Final = 2000

@@ -30,7 +30,7 @@ from raftkv.server.services.watch_writer import WatchWriter, WriterQueue
 from raftkv.server.settings.config import MIB
 from raftkv.server.watch.buffers import STREAM_BYTES_MAX, StreamBuffer
 from raftkv.server.watch.hub import Watcher, WatchHub
-from raftkv.state.keys import key_interval
+from raftkv.state.layout.keys import key_interval
 from raftkv.state.results import Refused
 from raftkv.state.validate import DEFAULT_LIMITS, InvalidRequest, RequestLimits, check_watch
 

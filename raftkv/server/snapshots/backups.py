@@ -27,7 +27,7 @@ from raftkv.server.snapshots.backup_format import SIZE, write_backup
 from raftkv.server.snapshots.sources import StoppableRecords, copy_bytes, copy_of_state, current_meta
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import NewExecutor, Spawn
-from raftkv.state.consistency import StateInconsistent
+from raftkv.state.integrity.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed
 
 # A worker process reads from a temporary copy of the state. The copy is named like an unfinished state directory, so

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv.state.consistency import Entry, StateCheck, stored_header
+from raftkv.state.integrity.consistency import Entry, StateCheck, stored_header
 from raftkv.storage.snapshots.format import Records
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftkv.server.snapshots.checked import CheckedRecords
-from raftkv.state.consistency import Entry, StateCheck, stored_header
-from raftkv.state.keys import SESSION_DATA_PREFIX, SIZE_KEY, STATE_KEY, SWEEP_KEY
+from raftkv.state.integrity.consistency import Entry, StateCheck, stored_header
+from raftkv.state.layout.keys import SESSION_DATA_PREFIX, SIZE_KEY, STATE_KEY, SWEEP_KEY
 from raftkv.storage.snapshots.format import Records
 
 

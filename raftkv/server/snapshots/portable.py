@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.raft.types import SnapshotMeta
-from raftkv.state.etcd_buckets import Entry, export_etcd, restore_records, strip_records
+from raftkv.state.backups.etcd_buckets import Entry, export_etcd, restore_records, strip_records
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.etcd.bolt import PAGE_BYTES, BoltPages, BoltReader, is_etcd_snapshot, open_etcd_snapshot
 from raftkv.storage.snapshots.backup import Backup, ShowProgress, open_backup

@@ -29,7 +29,7 @@ from raftkv.server.snapshots.sources import StoppableRecords, copy_bytes, copy_o
 from raftkv.server.snapshots.transfer import NO_ROOM_PAUSE_S, OutgoingTransfer
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import Clock, Spawn, in_stoppable_thread, to_thread_uncancellable
-from raftkv.state.consistency import StateInconsistent
+from raftkv.state.integrity.consistency import StateInconsistent
 from raftkv.storage.data_dir import COPY_NAME
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool

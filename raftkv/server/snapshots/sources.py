@@ -17,7 +17,7 @@ from raftkv.raft.types import SnapshotMeta
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.snapshots.worker_process import WorkerFailed
 from raftkv.server.tasks import to_thread_uncancellable
-from raftkv.state.keys import STATE_KEY
+from raftkv.state.layout.keys import STATE_KEY
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.format import Records
 from raftkv.storage.snapshots.state_copy import StateCopy

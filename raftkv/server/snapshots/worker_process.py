@@ -19,7 +19,7 @@ import structlog
 
 from raftkv.common.safe_messages import SafeToLog
 from raftkv.raft.types import SnapshotMeta
-from raftkv.state.consistency import StateInconsistent
+from raftkv.state.integrity.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed, SyncFailed, WriteFailed
 from raftkv.storage.log.keys import pack_meta, unpack_meta
 from raftkv.storage.snapshots.received_file import build_state

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftkv.common.unreadable import Unreadable
 from raftkv.server.watch.change import PackedChanges, WatchChange
 from raftkv.server.watch.matcher import Matcher
-from raftkv.state.key_history import SeekCost
-from raftkv.state.keys import CHANGE_ID
+from raftkv.state.layout.keys import CHANGE_ID
+from raftkv.state.reading.key_history import SeekCost
 from raftkv.state.steps import TooMuchWork
 
 if TYPE_CHECKING:
     from raftkv.server.watch.hub import Watcher
-    from raftkv.state.mvcc import Reader
+    from raftkv.state.reading.mvcc import Reader
 
 LOOP_REVISIONS_MAX = 64
 """The maximum number of revisions in a chunk read on the event loop. Reading them takes about half a millisecond."""

@@ -55,9 +55,9 @@ from raftkv.server.watch.history import (
 )
 from raftkv.server.watch.matcher import Matcher, remove_from_group
 from raftkv.server.watch.turns import watches_for_turn
-from raftkv.state.key_history import SeekCost
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.key_history import SeekCost
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.steps import BYTES_PER_COST, Steps, TooMuchWork
 
 BUFFERED_BYTES_MAX = 16 * 1024 * 1024

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raftkv.state.keys import prefix_end
+from raftkv.state.layout.keys import prefix_end
 
 if TYPE_CHECKING:
     from raftkv.server.watch.hub import Watcher

@@ -1,7 +1,7 @@
 """Measures the current cost of a *blind seek*: a LevelDB seek for history entries of a key that may have none.
 
 The cost depends on how many deleted entries LevelDB still stores, which LevelDB does not report. The measurement is
-used only to choose between two ways of reading the same changes; see `raftkv.state.key_history`.
+used only to choose between two ways of reading the same changes; see `raftkv.state.reading.key_history`.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from collections.abc import Generator
 from raftkv.state.index.encoded import encode_key
 from raftkv.state.index.live_index import LiveIndex, stored_pairs
 from raftkv.state.index.pages import Page, fingerprint
-from raftkv.state.keys import CHANGE_ID_BYTES, RECORD_HEAD_BYTES, RECORD_PREFIX
+from raftkv.state.layout.keys import CHANGE_ID_BYTES, RECORD_HEAD_BYTES, RECORD_PREFIX
 from raftkv.state.steps import BYTES_PER_COST
 from raftkv.state.store import ReadableStore
 

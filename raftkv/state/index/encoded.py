@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.state.keys import KEY_META
+from raftkv.state.layout.keys import KEY_META
 
 KVS_TAG: Final = b"\x12"
 """The protobuf tag of the field `RangeResponse.kvs`. Each result of `encode_key` begins with it."""

@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 from raftkv.state.index.encoded import EncodedKeys
 from raftkv.state.index.pages import FINGERPRINT_BYTES, Page, Pair, Summary, fingerprint, pages_of
 from raftkv.state.index.past import Pasts
-from raftkv.state.keys import LIVE_KEY_PREFIX, live_key_bound
+from raftkv.state.layout.keys import LIVE_KEY_PREFIX, live_key_bound
 from raftkv.state.steps import BYTES_PER_COST, Steps, in_steps
 from raftkv.state.store import ReadableStore
 

@@ -12,7 +12,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv.state.keys import CREATE_REVISION
+from raftkv.state.layout.keys import CREATE_REVISION
 
 Pair = tuple[bytes, bytes]
 """A key and its metadata."""

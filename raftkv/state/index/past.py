@@ -17,7 +17,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from typing import Final, NamedTuple
 
-from raftkv.state.keys import NO_CHANGE_ID, RECORD_HEAD, RECORD_HEAD_BYTES, RECORD_PREFIX, TOMBSTONE
+from raftkv.state.layout.keys import NO_CHANGE_ID, RECORD_HEAD, RECORD_HEAD_BYTES, RECORD_PREFIX, TOMBSTONE
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 from raftkv.state.store import ReadableStore
 

@@ -4,7 +4,8 @@ A database is a sequence of *pages*. Pages 0 and 1 are *meta pages*, which name 
 entries are the *buckets*, each a B+ tree of keys and values. A node that is larger than a page continues in the
 following pages. Free pages hold old data, and no page but the meta pages has a checksum.
 
-`raftkv.state.etcd_buckets` knows what etcd keeps in the buckets. See: bbolt, internal/common/page.go and meta.go.
+`raftkv.state.backups.etcd_buckets` knows what etcd keeps in the buckets. See: bbolt, internal/common/page.go and
+meta.go.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ import pytest
 from raftkv.client import AsyncClient, Compacted
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.faults.proxy import Proxy
+from raftkv.state.backups.restoring import BUMP_MIN
 from raftkv.state.commands import JUMP_SIZE
-from raftkv.state.restoring import BUMP_MIN
 from tests.support.backups import check_alike
 from tests.support.commands import ask_raftkv
 from tests.support.nodes import Nodes, wait_voters

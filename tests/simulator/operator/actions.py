@@ -14,10 +14,10 @@ from raftkv.replica import recovery
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.history import History
 from raftkv.sim.history import InvariantViolation, OperationKind, SimOperation
+from raftkv.state.backups.restoring import convert_for_new_cluster, read_state_header, replay
 from raftkv.state.commands import BUMP_MIN
-from raftkv.state.keys import STATE_KEY
+from raftkv.state.layout.keys import STATE_KEY
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import convert_for_new_cluster, read_state_header, replay
 from raftkv.state.store import MemoryStore
 from tests.simulator.operator.node import Directory, OperatedNode, restored
 from tests.simulator.operator.world import OperatedCluster, keys_of

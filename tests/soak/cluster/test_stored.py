@@ -14,7 +14,7 @@ import pytest
 
 from raftkv import AsyncClient, InvalidRequest
 from raftkv.local import AsyncLocalCluster
-from raftkv.state import keys
+from raftkv.state.layout import keys
 from tests.soak.cluster import stored
 from tests.soak.cluster.site import insist
 from tests.support.users import QUICK_HASHES

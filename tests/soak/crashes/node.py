@@ -19,10 +19,10 @@ from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.node_storage import JoinInfo, NodeStorage, must_join
 from raftkv.server.node import _set_aside_corrupt_state
 from raftkv.server.settings.config import NodeConfig
+from raftkv.state.backups.restoring import replay
 from raftkv.state.commands import Command, CommandKind, Group, encode_batch
-from raftkv.state.keys import STATE_KEY, StateHeader
+from raftkv.state.layout.keys import STATE_KEY, StateHeader
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import replay
 from raftkv.state.store import KeyValueStore, MemoryStore
 from raftkv.storage import set_aside
 from raftkv.storage.checksum import crc32c

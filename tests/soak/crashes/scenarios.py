@@ -15,10 +15,10 @@ from raftkv.client.new_file import NewFile
 from raftkv.raft.types import ConfState, HardState, SnapshotMeta, StoreRecord
 from raftkv.server.recovery import restore as restoring
 from raftkv.server.snapshots import writing_worker
+from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.commands import CommandKind
-from raftkv.state.keys import LIVE_KEY_PREFIX, STATE_KEY
+from raftkv.state.layout.keys import LIVE_KEY_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.storage import set_aside as aside
 from raftkv.storage.data_dir import COPY_NAME, remove_node
 from raftkv.storage.log.keys import pack_meta

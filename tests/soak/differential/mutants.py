@@ -6,9 +6,9 @@ import runpy
 import sys
 
 from raftkv.server.watch.hub import Watcher
-from raftkv.state import simple_txns, txn
-from raftkv.state.keys import KEY_META
+from raftkv.state.layout.keys import KEY_META
 from raftkv.state.rights import Rights
+from raftkv.state.transactions import simple_txns, txn
 
 
 def ignores_watch_filters() -> None:

@@ -25,7 +25,7 @@ import pytest
 from raftkv.cli.keys import txn
 from raftkv.rpc.header_codec import HeaderDecoder
 from raftkv.server.peers import codec
-from raftkv.state import etcd_buckets
+from raftkv.state.backups import etcd_buckets
 from raftkv.state.machine import StateMachine
 from raftkv.storage.log import opening
 from raftkv.storage.snapshots import format as snapshot_format

@@ -30,10 +30,10 @@ SDK_HELPERS = tuple(f"raftkv/common/{name}.py" for name in ("cancelling", "funct
 SCOPE = {
     "raftkv/raft/*.py": "",
     "raftkv/replica/**/*.py": "",
-    "raftkv/state/lease*.py": "",
-    "raftkv/state/sessions.py": "",
+    "raftkv/state/*/lease*.py": "",
+    "raftkv/state/records/sessions.py": "",
     "raftkv/state/machine.py": "lease|session",
-    "raftkv/state/*.py": "guard",
+    "raftkv/state/**/*.py": "guard",
     "raftkv/storage/**/*.py": "sync",
     "raftkv/common/file_sync.py": "sync",
     "raftkv/client/**/*.py": "",

@@ -15,11 +15,11 @@ from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv._pb.state_pb2 import LeaseExpire
 from raftkv.raft.types import ConfState, Entry
 from raftkv.replica.effects import Apply
-from raftkv.state.auth import IDENTITY
 from raftkv.state.commands import CommandKind, decode_as_user, decode_session_call
+from raftkv.state.layout.size import count_steps
 from raftkv.state.machine import StateMachine
+from raftkv.state.records.auth import IDENTITY
 from raftkv.state.results import RefusalCode
-from raftkv.state.size import count_steps
 from raftkv.state.steps import finish
 from tests.soak.services.model import COMMANDS, NODE, Login, NodeModel
 from tests.support.virtual.loop import Scheduler, running

@@ -18,8 +18,8 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaDeleteResponse, QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen
-from raftkv.state import prefix_quotas
 from raftkv.state.commands import CommandKind
+from raftkv.state.records import prefix_quotas
 from raftkv.state.results import RefusalCode
 from tests.unit.state.driver import SessionCall
 from tests.unit.state.model import CALLS, Item, Model, Refuse

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.raft.types import ConfState
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.node_storage import JoinInfo
-from raftkv.state.keys import STATE_KEY, UNFINISHED
+from raftkv.state.layout.keys import STATE_KEY, UNFINISHED
 from raftkv.state.machine import Results, StateMachine
 from tests.support.virtual.cluster import Member
 from tests.support.virtual.disk import Storage

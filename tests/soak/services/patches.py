@@ -15,8 +15,11 @@ from raftkv.server.disk import history_compactor, log_writer
 from raftkv.server.runtime import runtime
 from raftkv.server.services import background_reads, lock_queue, watch, watch_writer
 from raftkv.server.watch import buffers, history, hub
-from raftkv.state import lease_key_cache, machine, prefix_quotas, ranges
+from raftkv.state import machine
 from raftkv.state.index import live_index
+from raftkv.state.reading import ranges
+from raftkv.state.records import prefix_quotas
+from raftkv.state.writing import lease_key_cache
 from tests.soak.services.ledger import OwnedPayload
 from tests.support.virtual.network import served_call
 

@@ -33,8 +33,8 @@ from raftkv.server.watch.hub import WatchHub
 from raftkv.state import machine
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.machine import StateMachine
-from raftkv.state.prefix_quotas import PrefixQuotas
-from raftkv.state.sessions import SessionAnswers
+from raftkv.state.records.prefix_quotas import PrefixQuotas
+from raftkv.state.records.sessions import SessionAnswers
 from tests.soak.services import run
 from tests.soak.services.replay import output_of_another_process
 from tests.soak.services.world import ServiceSimulation

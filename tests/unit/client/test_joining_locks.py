@@ -16,7 +16,7 @@ from raftkv import InvalidRequest, LockLost, LockTimeout
 from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX
 from raftkv.server.load.limits import Inflight
 from raftkv.server.services.lease import LeaseService
-from raftkv.state import txn
+from raftkv.state.transactions import txn
 
 
 async def warm_up(client):

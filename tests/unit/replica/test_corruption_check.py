@@ -36,7 +36,7 @@ from raftkv.replica.corruption_check import (
 from raftkv.replica.scrub import OVERDUE_S, Scrub, ScrubReport, ScrubRequest
 from raftkv.server.peers import codec
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.hashing import HASH_FORMAT, RECENT_HASHES_MAX, RecentHashes
+from raftkv.state.integrity.hashing import HASH_FORMAT, RECENT_HASHES_MAX, RecentHashes
 from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
 from raftkv.state.store import MemoryStore
 

@@ -30,14 +30,21 @@ from raftkv._pb.state_pb2 import (
 )
 from raftkv.state.commands import Command, CommandKind, Group, encode_as_user, encode_session_call
 from raftkv.state.index.live_index import BYTES_DEFAULT
-from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LEASE_DATA_END, LEASE_END, LEASE_ID, LEASE_PREFIX, LEASE_RECORD
-from raftkv.state.leases import LeaseRecord
+from raftkv.state.layout.keys import (
+    KEYS_BY_LEASE_PREFIX,
+    LEASE_DATA_END,
+    LEASE_END,
+    LEASE_ID,
+    LEASE_PREFIX,
+    LEASE_RECORD,
+)
 from raftkv.state.machine import StateMachine
+from raftkv.state.records.leases import LeaseRecord
 from raftkv.state.responses import Encoder
 from raftkv.state.results import LazyResponse, PutDone, Refusal, Refused, Result
 from raftkv.state.steps import finish
 from raftkv.state.store import KeyValueStore, MemoryStore
-from raftkv.state.txn import is_read_only
+from raftkv.state.transactions.txn import is_read_only
 
 
 class SessionCall(NamedTuple):

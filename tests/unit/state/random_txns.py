@@ -9,8 +9,8 @@ from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, Guard, PutRequest, Ra
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import SessionOpen
-from raftkv.state.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.commands import CommandFields, CommandKind, encode_as_user, encode_session_call
+from raftkv.state.records.auth import IDENTITY, NODE_IDENTITY
 from tests.unit.state.driver import AsUser, Driver, command, op
 from tests.unit.state.ops import VALUES, Chooser, Ops
 from tests.unit.state.rights import change, grant, log_in

@@ -6,8 +6,8 @@ from typing import Any
 
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.state_pb2 import AuthChange
-from raftkv.state.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.commands import CommandKind
+from raftkv.state.records.auth import IDENTITY, NODE_IDENTITY
 from tests.unit.state.driver import AsUser, Driver, SessionCall
 
 

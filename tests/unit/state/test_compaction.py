@@ -16,7 +16,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest
-from raftkv.state import hashing
+from raftkv.state.integrity import hashing
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import HashKVResult, Refusal, RefusalCode, Refused
 from tests.unit.state.driver import Driver

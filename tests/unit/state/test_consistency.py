@@ -25,11 +25,11 @@ from raftkv._pb.auth_pb2 import AuthRoleAddRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, SessionOpen, StoredUser
-from raftkv.state import keys
-from raftkv.state.consistency import StateInconsistent, _ChangeIds, digest_steps
+from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster
+from raftkv.state.integrity.consistency import StateInconsistent, _ChangeIds, digest_steps
+from raftkv.state.integrity.mending import mend
+from raftkv.state.layout import keys
 from raftkv.state.machine import StateMachine
-from raftkv.state.mending import mend
-from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.store import StateDamaged
 from tests.unit.state.driver import KINDS, Driver, attachments
 from tests.unit.state.ops import Chooser, Ops

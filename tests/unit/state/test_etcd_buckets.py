@@ -18,9 +18,9 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, NOSPACE, AlarmMember, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, SessionOpen, StoredUser
-from raftkv.state.auth import IDENTITY
-from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
-from raftkv.state.size import count_steps
+from raftkv.state.backups.etcd_buckets import export_etcd, import_etcd, summarize_etcd
+from raftkv.state.layout.size import count_steps
+from raftkv.state.records.auth import IDENTITY
 from raftkv.state.steps import finish
 from raftkv.state.store import MemoryStore, StateDamaged
 from tests.unit.state.driver import Driver, attachments

@@ -20,9 +20,9 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, MemberAttributes, SessionExpire, SessionOpen
-from raftkv.state.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.commands import CommandKind, Group, encode_as_user, encode_session_call
 from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
+from raftkv.state.records.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.results import Refusal
 from tests.unit.state.driver import KINDS, AsUser, Driver, op
 from tests.unit.state.rights import change, grant, log_in

@@ -26,13 +26,13 @@ from raftkv.state.index import live_index
 from raftkv.state.index.pages import Page, Summary
 from raftkv.state.index.past import KEPT_MAX, Pasts
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
-from raftkv.state.ranges import read_range
+from raftkv.state.reading.mvcc import Reader
+from raftkv.state.reading.ranges import read_range
 from raftkv.state.responses import Encoder
 from raftkv.state.results import LazyResponse, Read
 from raftkv.state.steps import finish
 from raftkv.state.store import MemoryStore
-from raftkv.state.txn import rehearse
+from raftkv.state.transactions.txn import rehearse
 from tests.unit.state.driver import CountingStore, Driver, K, answer, filled, group, op
 
 MIB = 1 << 20

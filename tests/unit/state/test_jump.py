@@ -18,11 +18,11 @@ from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseRemaining, SessionOpen, StoredUser
 from raftkv.raft.types import ConfChange, Entry, EntryKind
-from raftkv.state.auth import IDENTITY
+from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster, replay
 from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, groups_in_context
-from raftkv.state.leases import LeaseChange
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster, replay
+from raftkv.state.records.auth import IDENTITY
+from raftkv.state.records.leases import LeaseChange
 from tests.unit.state.driver import Driver
 
 

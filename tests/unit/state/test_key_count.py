@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, RangeRequest
-from raftkv.state.keys import KEY_COUNT_KEY, LIVE_KEY_END, LIVE_KEY_PREFIX
+from raftkv.state.layout.keys import KEY_COUNT_KEY, LIVE_KEY_END, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
-from raftkv.state.txn import is_read_only
+from raftkv.state.transactions.txn import is_read_only
 from tests.unit.state.driver import Driver
 from tests.unit.state.ops import Chooser, Ops
 

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest
-from raftkv.state.keys import HISTORY_PREFIX, RECORD_PREFIX, history_prefix
-from raftkv.state.mvcc import Reader
+from raftkv.state.layout.keys import HISTORY_PREFIX, RECORD_PREFIX, history_prefix
+from raftkv.state.reading.mvcc import Reader
 from raftkv.storage.state_store import StateStore
 from tests.unit.state.driver import Driver
 

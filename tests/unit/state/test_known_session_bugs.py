@@ -19,8 +19,8 @@ from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RequestOp
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.machine import StateMachine
+from raftkv.state.records.sessions import ANSWERS_MAX, SessionAnswers, Sessions
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Result, encode_result
-from raftkv.state.sessions import ANSWERS_MAX, SessionAnswers, Sessions
 from raftkv.state.store import KeyValueStore, MemoryStore
 from tests.support.mutants import mutation_tests
 from tests.unit.state.driver import SessionCall

@@ -18,15 +18,15 @@ import pytest
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, TxnRequest
 from raftkv._pb.state_pb2 import MemberAttributes
-from raftkv.state import mvcc
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import HISTORY_PREFIX, RECORD_PREFIX, STATE_KEY
+from raftkv.state.layout.keys import HISTORY_PREFIX, RECORD_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
-from raftkv.state.operations import Operations
-from raftkv.state.ranges import read_range
+from raftkv.state.reading import mvcc
+from raftkv.state.reading.ranges import read_range
 from raftkv.state.results import Done, Refusal, RefusalCode, Refused
 from raftkv.state.steps import SEEK_COST, TooMuchWork
 from raftkv.state.store import MemoryStore, StateDamaged
+from raftkv.state.writing.operations import Operations
 from raftkv.storage.state_store import StateStore
 from tests.unit.state.driver import Driver, command
 

@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
-from raftkv.state import lease_key_cache
-from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.leases import is_within, keys_of
 from raftkv.state.machine import StateMachine
+from raftkv.state.records.leases import is_within, keys_of
 from raftkv.state.rights import KeyRanges
 from raftkv.state.store import MemoryStore
+from raftkv.state.writing import lease_key_cache
+from raftkv.state.writing.lease_key_cache import LeaseKeyCache
 from tests.unit.state.driver import filled, group
 
 LONG = b"l" * lease_key_cache.KEY_BYTES_MAX

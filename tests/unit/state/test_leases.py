@@ -21,8 +21,8 @@ from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnReques
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, LeaseRemaining
-from raftkv.state.leases import TTL_MS_MAX, TTL_MS_MIN, LeaseChange, LeaseRecord
 from raftkv.state.machine import StateMachine
+from raftkv.state.records.leases import TTL_MS_MAX, TTL_MS_MIN, LeaseChange, LeaseRecord
 from raftkv.state.results import Done, Refusal, RefusalCode
 from raftkv.state.store import MemoryStore
 from raftkv.storage.state_store import StateStore

@@ -18,10 +18,10 @@ from hypothesis import strategies as st
 
 from raftkv._pb.common_pb2 import Event, KeyValue
 from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
-from raftkv.state import sessions
 from raftkv.state.commands import decode_batch, encode_batch
 from raftkv.state.machine import StateMachine
-from raftkv.state.ranges import read_range
+from raftkv.state.reading.ranges import read_range
+from raftkv.state.records import sessions
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.store import MemoryStore
 from tests.unit.state.driver import Driver, answer, attachments, group, op, stored_leases

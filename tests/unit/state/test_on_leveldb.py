@@ -18,9 +18,9 @@ import pytest
 
 from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
-from raftkv.state.keys import LIVE_KEY_PREFIX, prefix_end
-from raftkv.state.mvcc import Reader
-from raftkv.state.ranges import read_range
+from raftkv.state.layout.keys import LIVE_KEY_PREFIX, prefix_end
+from raftkv.state.reading.mvcc import Reader
+from raftkv.state.reading.ranges import read_range
 from raftkv.state.store import KeyValueView
 from raftkv.storage import state_store
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY

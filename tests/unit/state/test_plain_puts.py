@@ -26,11 +26,12 @@ from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import SessionOpen
 from raftkv.state import machine as machines
-from raftkv.state import plain_puts, sessions
 from raftkv.state.commands import Command, CommandFields, CommandKind, Group, encode_session_call
 from raftkv.state.machine import StateMachine
+from raftkv.state.records import sessions
 from raftkv.state.results import Refusal
 from raftkv.state.store import MemoryStore
+from raftkv.state.transactions import plain_puts
 from tests.unit.state.driver import AsUser, Driver, SessionCall, command, op
 from tests.unit.state.ops import KEYS, VALUES, Chooser, Ops
 

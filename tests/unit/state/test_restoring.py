@@ -25,7 +25,15 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
     SessionOpened,
 )
-from raftkv.state.keys import (
+from raftkv.state.backups.restoring import (
+    BUMP_MAX,
+    BUMP_MIN,
+    BumpOverflow,
+    convert_for_new_cluster,
+    read_state_header,
+    summarize,
+)
+from raftkv.state.layout.keys import (
     CONF_KEY,
     MEMBER_END,
     MEMBER_PREFIX,
@@ -35,16 +43,8 @@ from raftkv.state.keys import (
     STATE_KEY,
     StateHeader,
 )
-from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import (
-    BUMP_MAX,
-    BUMP_MIN,
-    BumpOverflow,
-    convert_for_new_cluster,
-    read_state_header,
-    summarize,
-)
+from raftkv.state.records.leases import LeaseRecord
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.store import MemoryStore, StateDamaged
 from tests.unit.state.driver import KINDS, Driver, SessionCall, attachments, op, stored_leases

@@ -20,11 +20,11 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseExpire, SessionExpire, SessionOpen
 from raftkv.state import machine as machines
-from raftkv.state import prefix_quotas
-from raftkv.state.auth import NODE_IDENTITY
-from raftkv.state.keys import RESTRICTED_FORMAT, STATE_FORMAT
+from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster, read_state_header
+from raftkv.state.layout.keys import RESTRICTED_FORMAT, STATE_FORMAT
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster, read_state_header
+from raftkv.state.records import prefix_quotas
+from raftkv.state.records.auth import NODE_IDENTITY
 from raftkv.state.results import Refusal, RefusalCode
 from raftkv.state.rights import KeyRanges
 from raftkv.state.store import MemoryStore

@@ -33,22 +33,29 @@ from raftkv._pb.kv_pb2 import (
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, NONE, NOSPACE, AlarmRequest, AlarmType
 from raftkv._pb.state_pb2 import LeaseExpire, SessionExpire, SessionOpen, SessionOpened
-from raftkv.state import sessions
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.index.live_index import LiveIndex
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     LARGE_ANSWER_PREFIX,
     SESSION_ANSWERS_PREFIX,
     SESSION_DATA_END,
     SESSION_DATA_PREFIX,
     SESSION_ID,
 )
-from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.machine import BOOKKEEPING_BYTES, StateMachine
-from raftkv.state.overlay import Overlay
+from raftkv.state.records import sessions
+from raftkv.state.records.sessions import (
+    ANSWERS_BYTES_MAX,
+    ANSWERS_MAX,
+    TTL_MS_DEFAULT,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+    SessionChange,
+)
 from raftkv.state.results import Done, PutDone, Refusal, RefusalCode, decode_result, encode_result
-from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, TTL_MS_DEFAULT, TTL_MS_MAX, TTL_MS_MIN, SessionChange
 from raftkv.state.store import MemoryStore
+from raftkv.state.writing.lease_key_cache import LeaseKeyCache
+from raftkv.state.writing.overlay import Overlay
 from raftkv.storage.state_store import StateStore
 from tests.unit.state.driver import KINDS, Driver, SessionCall, op
 

@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, Guard, PutRequest, RangeRequest, RequestOp, TxnRequest
 from raftkv._pb.watch_pb2 import WatchCreateRequest
-from raftkv.state.known_fields import KnownFields
+from raftkv.state.transactions.known_fields import KnownFields
 
 # For each message: the shortcuts that read it, and the fields and enum values that they were written for.
 REVIEWED: dict[type[Message], tuple[str, str]] = {

@@ -22,12 +22,13 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import SessionOpen
-from raftkv.state import prefix_quotas, sessions, txn
-from raftkv.state.auth import NODE_IDENTITY
 from raftkv.state.commands import CommandFields, CommandKind, Group, encode_session_call
 from raftkv.state.machine import StateMachine
+from raftkv.state.records import prefix_quotas, sessions
+from raftkv.state.records.auth import NODE_IDENTITY
 from raftkv.state.results import Refusal, RefusalCode
 from raftkv.state.store import MemoryStore
+from raftkv.state.transactions import txn
 from tests.unit.state.driver import AsUser, Driver, SessionCall, command, op
 from tests.unit.state.ops import Chooser, Ops
 from tests.unit.state.random_txns import DIRECTORY, LEASE, nearly_simple, restricted, restricted_command

@@ -14,11 +14,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest, RangeRequest
-from raftkv.state import size
-from raftkv.state.keys import SIZE_KEY
+from raftkv.state.layout import size
+from raftkv.state.layout.keys import SIZE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import KeyValueView
-from raftkv.state.txn import is_read_only
+from raftkv.state.transactions.txn import is_read_only
 from tests.unit.state.driver import Driver
 from tests.unit.state.ops import Chooser, Ops
 

@@ -25,16 +25,18 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, SessionOpen
 from raftkv.state import machine as machines
-from raftkv.state import ranges, txn, unfinished
-from raftkv.state.auth import IDENTITY, WITHOUT_LOGIN
 from raftkv.state.commands import CommandKind
 from raftkv.state.index.past import Pasts
-from raftkv.state.keys import STATE_KEY
+from raftkv.state.layout.keys import STATE_KEY
 from raftkv.state.machine import StateMachine
+from raftkv.state.reading import ranges
+from raftkv.state.records.auth import IDENTITY, WITHOUT_LOGIN
 from raftkv.state.responses import PART_BYTES, Encoder
 from raftkv.state.results import LazyResponse, Read, Withheld
 from raftkv.state.steps import STEP_COST, finish
 from raftkv.state.store import MemoryStore
+from raftkv.state.transactions import txn
+from raftkv.state.writing import unfinished
 from tests.unit.state.driver import AsUser, Driver, K, SessionCall, answer, filled, group, op
 from tests.unit.state.ops import Chooser, Ops
 

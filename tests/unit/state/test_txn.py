@@ -13,7 +13,7 @@ import pytest
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, Guard, PutRequest, RangeRequest, RequestOp, TxnRequest
 from raftkv.state.results import Refusal, RefusalCode, Refused
-from raftkv.state.txn import is_read_only, is_serializable
+from raftkv.state.transactions.txn import is_read_only, is_serializable
 from tests.unit.state.driver import Driver, op
 
 EQUAL, GREATER, LESS, NOT_EQUAL = Compare.EQUAL, Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL

@@ -12,7 +12,7 @@ from collections import Counter
 
 import pytest
 
-from raftkv.state.usage import LargestFolders, Position, scan_part
+from raftkv.state.layout.usage import LargestFolders, Position, scan_part
 from tests.unit.state.driver import Driver
 
 KEYS = (b"a", b"a\0", b"a\0\1", b"a/b", b"a\xff", b"b", b"\0")

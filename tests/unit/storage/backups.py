@@ -9,7 +9,7 @@ import hashlib
 from pathlib import Path
 
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.state.keys import STATE_KEY, StateHeader
+from raftkv.state.layout.keys import STATE_KEY, StateHeader
 from raftkv.state.store import MemoryStore
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.restoring import restore_data_dir

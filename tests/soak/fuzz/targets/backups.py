@@ -14,8 +14,8 @@ from random import Random
 
 from raftkv.raft.types import ConfState, SnapshotMeta, StoreRecord
 from raftkv.server.recovery.restore import RestoreFailed, export, inspect
-from raftkv.state.mending import mend
-from raftkv.state.restoring import BUMP_MIN, BumpOverflow, convert_for_new_cluster
+from raftkv.state.backups.restoring import BUMP_MIN, BumpOverflow, convert_for_new_cluster
+from raftkv.state.integrity.mending import mend
 from raftkv.state.store import MemoryStore, StateDamaged
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import SnapshotFailed
@@ -31,9 +31,9 @@ INSTRUMENTED = (
     "raftkv.storage.snapshots.backup",
     "raftkv.storage.snapshots.blocks",
     "raftkv.storage.log.keys",
-    "raftkv.state.restoring",
-    "raftkv.state.etcd_buckets",
-    "raftkv.state.keys",
+    "raftkv.state.backups.restoring",
+    "raftkv.state.backups.etcd_buckets",
+    "raftkv.state.layout.keys",
 )
 
 

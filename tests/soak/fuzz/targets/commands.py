@@ -23,7 +23,7 @@ from raftkv.state.commands import CommandKind, Group, MalformedBatch, decode_bat
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refused
 from raftkv.state.store import MemoryStore
-from raftkv.state.txn import is_read_only
+from raftkv.state.transactions.txn import is_read_only
 from tests.unit.state.driver import KINDS, AsUser, Driver, SessionCall, op
 from tests.unit.state.random_requests import CHECKS, fill
 from tests.unit.state.rights import change, grant, log_in, put_in

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmMember
-from raftkv.state.etcd_buckets import Converted, export_etcd, import_etcd, summarize_etcd
+from raftkv.state.backups.etcd_buckets import Converted, export_etcd, import_etcd, summarize_etcd
 from raftkv.state.store import MemoryStore, StateDamaged
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.etcd import bolt
@@ -20,7 +20,7 @@ from tests.soak.fuzz.targets.commands import histories
 from tests.unit.state.driver import Driver
 from tests.unit.storage.backups import sealed
 
-INSTRUMENTED = ("raftkv.storage.etcd.bolt", "raftkv.state.etcd_buckets")
+INSTRUMENTED = ("raftkv.storage.etcd.bolt", "raftkv.state.backups.etcd_buckets")
 _BUCKETS = {
     b"k": b"key",
     b"m": b"meta",

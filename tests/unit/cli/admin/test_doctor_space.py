@@ -11,7 +11,7 @@ from raftkv._pb.usage_pb2 import KeyUsage, LargestResponse
 from raftkv.cli.admin.doctor_space import largest_lines
 from raftkv.recipes import EventLog, PriorityQueue, Queue
 from raftkv.recipes.workflows.saga.state import SagaKeys
-from raftkv.state.usage import LargestFolders
+from raftkv.state.layout.usage import LargestFolders
 
 
 def test_each_line_leaves_out_the_others_and_names_stay_text():

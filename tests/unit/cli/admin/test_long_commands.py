@@ -211,7 +211,7 @@ def test_a_quota_waits_for_its_count(slow_node, monkeypatch):
         return await propose(*arguments)
 
     monkeypatch.setattr(api, "propose", slowly)
-    monkeypatch.setattr("raftkv.state.prefix_quotas.STEP_KEYS", 1)
+    monkeypatch.setattr("raftkv.state.records.prefix_quotas.STEP_KEYS", 1)
     _, said = slow_node.run("quota", "set", "k", "--keys=100")
     assert said.startswith(f"k: {CHANGES} of 100 keys")
     assert slow_node.took_s > STALL_S

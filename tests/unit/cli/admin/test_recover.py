@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.node.command import command as node
-from raftkv.state.restoring import BUMP_MIN
+from raftkv.state.backups.restoring import BUMP_MIN
 from raftkv.storage.set_aside import mark, set_aside
 from tests.support.survivors import CLUSTER, history, newest_entry, survivor
 from tests.unit.cli.running import run

@@ -19,8 +19,8 @@ import pytest
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.cli.admin import restore
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.state.keys import STATE_KEY, StateHeader
-from raftkv.state.restoring import BUMP_MIN
+from raftkv.state.backups.restoring import BUMP_MIN
+from raftkv.state.layout.keys import STATE_KEY, StateHeader
 from tests.support.commands import call_raftkv, environment
 from tests.unit.cli.running import run
 from tests.unit.state.driver import Driver

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.state.restoring import BUMP_MIN
+from raftkv.state.backups.restoring import BUMP_MIN
 from raftkv.storage.data_dir import check_usable
 from raftkv.storage.errors import StoreUnusable
 from tests.support.ports import own_port

@@ -26,12 +26,12 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft, Lessor
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.leases import LeaseChange, LeaseEvent, LeaseRecord, Leases
 from raftkv.state.machine import StateMachine
-from raftkv.state.overlay import Overlay
+from raftkv.state.records.leases import LeaseChange, LeaseEvent, LeaseRecord, Leases
+from raftkv.state.records.sessions import SessionEvent
 from raftkv.state.results import RefusalCode, Result
-from raftkv.state.sessions import SessionEvent
 from raftkv.state.store import MemoryStore
+from raftkv.state.writing.overlay import Overlay
 from tests.support.mutants import mutation_tests
 
 OnResult = Callable[[Result | None], None]

@@ -28,8 +28,8 @@ import pytest
 
 from raftkv.replica.leases import lessor as module
 from raftkv.replica.leases.lessor import DueProposals, LeaseTimeLeft, Lessor
-from raftkv.state.leases import LeaseChange, LeaseRecord
-from raftkv.state.sessions import SessionChange
+from raftkv.state.records.leases import LeaseChange, LeaseRecord
+from raftkv.state.records.sessions import SessionChange
 
 GONE = LeaseTimeLeft(1, 0, 0)
 """The answer about lease 1 if it does not exist."""

@@ -31,7 +31,6 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import BATCH_INTERVAL_TICKS, FORGET_TICKS, RETRY_TICKS, LeaseManager
 from raftkv.replica.leases.requests import REQUEST_LEASES_MAX, LeaseReply, LeaseRequest, PendingLeaseRequests
 from raftkv.sim.disk import SimLog
-from raftkv.state.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
 from raftkv.state.commands import (
     Command,
     CommandKind,
@@ -42,6 +41,7 @@ from raftkv.state.commands import (
     encode_session_call,
 )
 from raftkv.state.machine import StateMachine
+from raftkv.state.records.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
 from raftkv.state.results import Result
 from raftkv.state.store import MemoryStore
 

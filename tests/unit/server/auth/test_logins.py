@@ -30,7 +30,7 @@ from raftkv.server.errors import ConfigError, InvalidField, TooManyRequests
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.settings.jwt_settings import load_jwt_settings
-from raftkv.state.auth import IDENTITY, AuthState
+from raftkv.state.records.auth import IDENTITY, AuthState
 from raftkv.state.store import MemoryStore
 
 USER = StoredUser(name="zoë", id=2, token_key=b"key")

@@ -26,9 +26,9 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest
 from raftkv.server.disk.node_storage import NodeStorage, interrupted_join
 from raftkv.server.process import open_files
 from raftkv.server.settings.config import NodeConfig
-from raftkv.state import unfinished
 from raftkv.state.commands import CommandKind, Group
-from raftkv.state.overlay import SPILL_CHANGES
+from raftkv.state.writing import unfinished
+from raftkv.state.writing.overlay import SPILL_CHANGES
 from raftkv.storage import log_marker
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.log_marker import marked_batches

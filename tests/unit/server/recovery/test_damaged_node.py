@@ -21,7 +21,7 @@ from raftkv.raft.messages import Append
 from raftkv.replica.admission.damaged import DamagedMember
 from raftkv.server.disk.damage import damage_in
 from raftkv.server.recovery.damaged_node import DataKept, confirm
-from raftkv.state.keys import StateHeader
+from raftkv.state.layout.keys import StateHeader
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import StoreForeign, StoreFormatUnknown, SyncFailed
 from raftkv.storage.leveldb.binding import leveldb

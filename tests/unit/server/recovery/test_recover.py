@@ -28,9 +28,9 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.recovery import survivors as server_surviving
 from raftkv.server.recovery.restore import RecoverConfig, Recovered, RestoreFailed, recover
 from raftkv.server.settings.config import founding_conf
+from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.commands import decode_batch
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.store import MemoryStore
 from raftkv.storage import restoring
 from raftkv.storage.leveldb.engine import Engine

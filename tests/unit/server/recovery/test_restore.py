@@ -20,10 +20,10 @@ from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.restore import BackupStatus, RestoreConfig, RestoreFailed, inspect, restore
 from raftkv.server.settings.config import NodeConfig, founding_conf
+from raftkv.state.backups.restoring import BUMP_MAX, BUMP_MIN
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import ROLLBACK_FORMAT, STATE_FORMAT, STATE_KEY
+from raftkv.state.layout.keys import ROLLBACK_FORMAT, STATE_FORMAT, STATE_KEY
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import BUMP_MAX, BUMP_MIN
 from raftkv.state.store import MemoryStore
 from tests.unit.storage.backups import write_backup
 

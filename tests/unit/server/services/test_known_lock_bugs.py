@@ -23,7 +23,7 @@ from raftkv.client.coordination.lease import Lease
 from raftkv.server.auth.access import Caller
 from raftkv.server.services.lock_queue import HeldKey, KeyGone, LockQueue
 from raftkv.server.watch.buffers import Listener
-from raftkv.state import txn as state_txn
+from raftkv.state.transactions import txn as state_txn
 from tests.support.mutants import mutation_tests
 from tests.support.waiting import eventually
 from tests.unit.server.lock_calls import grant, locks, revoke

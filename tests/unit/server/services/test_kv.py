@@ -44,7 +44,7 @@ from raftkv.server.errors import (
 from raftkv.server.logs.unexpected import internal_errors
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import CorruptRecord
 from tests.support.waiting import eventually

@@ -31,7 +31,7 @@ from raftkv.server.node_api import NodeApi
 from raftkv.server.services import background_reads, streams
 from raftkv.server.services import lease as lease_service
 from raftkv.state.commands import CommandKind
-from raftkv.state.leases import LeaseRecord
+from raftkv.state.records.leases import LeaseRecord
 from tests.support.virtual.cluster import Cluster
 from tests.support.waiting import eventually
 from tests.unit.server.served import Served, failure, lose_leader, serve, trailers

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv._pb import maintenance_pb2 as pb
 from raftkv.server.disk.defragmenter import PART_BYTES_MAX
-from raftkv.state import hashing
+from raftkv.state.integrity import hashing
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
 from tests.support.waiting import eventually
 from tests.unit.server.served import Served

@@ -31,8 +31,8 @@ from raftkv.server.load.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
 from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services import restrictions
-from raftkv.state import prefix_quotas
 from raftkv.state.commands import Command, CommandKind, Group
+from raftkv.state.records import prefix_quotas
 from raftkv.state.results import PutDone
 from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, under
 from tests.support.waiting import eventually

@@ -27,7 +27,7 @@ from raftkv.server.watch import hub
 from raftkv.server.watch.buffers import RESPONSE_CHANGES_MAX, StreamBuffer
 from raftkv.server.watch.history import LOOP_REVISIONS_MAX
 from raftkv.state.commands import CommandKind
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from tests.support.waiting import eventually
 from tests.unit.server.served import Served, lose_leader, serve, trailers
 

@@ -18,8 +18,8 @@ from raftkv.server.recovery.restore import RestoreConfig, RestoreFailed, export,
 from raftkv.server.snapshots import backup_format
 from raftkv.server.snapshots.portable import plan_portable
 from raftkv.server.snapshots.worker_process import WorkerProcess
-from raftkv.state.consistency import StateInconsistent
-from raftkv.state.keys import STATE_KEY
+from raftkv.state.integrity.consistency import StateInconsistent
+from raftkv.state.layout.keys import STATE_KEY
 from raftkv.storage.etcd.bolt import open_etcd_snapshot
 from raftkv.storage.snapshots.state_copy import StateCopy
 from raftkv.storage.state_store import StateStore

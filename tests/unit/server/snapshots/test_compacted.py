@@ -15,8 +15,8 @@ from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.server.recovery.restore import export, inspect
 from raftkv.server.snapshots import backup_format
 from raftkv.server.snapshots.compacted import CompactedRecords
-from raftkv.state.consistency import StateInconsistent
-from raftkv.state.keys import KEY_COUNT_KEY, SIZE_KEY
+from raftkv.state.integrity.consistency import StateInconsistent
+from raftkv.state.layout.keys import KEY_COUNT_KEY, SIZE_KEY
 from raftkv.state.store import MemoryStore
 from tests.unit.state.driver import Driver
 from tests.unit.storage.backups import sealed

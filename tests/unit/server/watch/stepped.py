@@ -19,9 +19,9 @@ from raftkv.server.watch.history import (
 )
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import key_interval
+from raftkv.state.layout.keys import key_interval
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.store import MemoryStore
 
 KINDS: dict[type, CommandKind] = {

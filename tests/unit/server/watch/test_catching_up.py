@@ -17,7 +17,7 @@ from raftkv._pb.common_pb2 import Event
 from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from raftkv.common.unreadable import Unreadable
 from raftkv.server.watch import history, hub, turns
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from tests.unit.server.watch.stepped import CheckingStream, SteppedHub
 
 

@@ -43,8 +43,8 @@ from raftkv.server.watch.hub import BUFFERED_BYTES_MAX, Watcher
 from raftkv.server.watch.matcher import Matcher, equivalent_prefix
 from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, groups_in_context
 from raftkv.state.index.encoded import varint
-from raftkv.state.keys import key_interval, prefix_end
-from raftkv.state.mvcc import Reader
+from raftkv.state.layout.keys import key_interval, prefix_end
+from raftkv.state.reading.mvcc import Reader
 from tests.unit.server.watch.stepped import CheckingStream, SteppedHub
 
 KEYS = [b"a", b"a/1", b"a/2", b"a\xff", b"a\xff\xff", b"b", b"b\0", b"c"]

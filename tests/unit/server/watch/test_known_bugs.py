@@ -30,7 +30,7 @@ from raftkv.server.services.watch import _Watches
 from raftkv.server.watch.buffers import StreamBuffer
 from raftkv.server.watch.hub import Matcher, Watcher, WatchHub
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from tests.support.mutants import mutation_tests
 from tests.unit.server.watch.stepped import CheckingStream, SteppedHub
 

@@ -18,7 +18,7 @@ from raftkv._pb.common_pb2 import KeyValue
 from raftkv.cli.admin.maintenance import snapshot
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.server.recovery.restore import RestoreConfig, RestoreFailed, inspect, restore
-from raftkv.state.keys import STATE_KEY, StateHeader
+from raftkv.state.layout.keys import STATE_KEY, StateHeader
 from raftkv.state.store import MemoryStore
 from raftkv.storage.etcd.bolt import BoltWriter, open_etcd_snapshot
 from tests.unit.storage.backups import write_backup

@@ -22,7 +22,7 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
 from raftkv.state.index.pages import Pair
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID_BYTES,
     KEY_META,
     RECORD_HEAD_BYTES,
@@ -30,7 +30,7 @@ from raftkv.state.keys import (
     RECORD_KEY_LENGTH_OFFSET,
     key_interval,
 )
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps, finish
 
 KEY_VALUE_BYTES_MIN = 10

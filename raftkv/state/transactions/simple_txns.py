@@ -13,14 +13,14 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest, TxnResponse
-from raftkv.state.keys import CHANGE_ID_BYTES, NO_CHANGE_ID, key_interval
-from raftkv.state.known_fields import KnownFields, discard_foreign_fields
-from raftkv.state.leases import Leases
-from raftkv.state.overlay import NOT_PENDING, Overlay
-from raftkv.state.prefix_quotas import PrefixQuotas
+from raftkv.state.layout.keys import CHANGE_ID_BYTES, NO_CHANGE_ID, key_interval
+from raftkv.state.records.leases import Leases
+from raftkv.state.records.prefix_quotas import PrefixQuotas
 from raftkv.state.rights import KeyRanges, Rights
 from raftkv.state.steps import BYTES_PER_COST, finish
-from raftkv.state.txn import compare_meta, compare_value
+from raftkv.state.transactions.known_fields import KnownFields, discard_foreign_fields
+from raftkv.state.transactions.txn import compare_meta, compare_value
+from raftkv.state.writing.overlay import NOT_PENDING, Overlay
 
 # A larger transaction is left to `apply_txn`, which works in steps and counts their cost, so that applying it can pause
 # for other work on the event loop.

@@ -42,7 +42,7 @@ from collections import Counter
 
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.state.commands import CommandKind
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     LARGE_ANSWER_ID,
     LARGE_ANSWER_PREFIX,
     SESSION_ANSWERS_PREFIX,
@@ -56,7 +56,6 @@ from raftkv.state.keys import (
     USER_ID,
     prefix_end,
 )
-from raftkv.state.overlay import BYTES_PER_CHANGE, Overlay
 from raftkv.state.results import (
     PUT_DONE_BYTES,
     PUT_DONE_TAG,
@@ -69,6 +68,7 @@ from raftkv.state.results import (
     encode_result,
 )
 from raftkv.state.store import KeyValueStore
+from raftkv.state.writing.overlay import BYTES_PER_CHANGE, Overlay
 
 SESSIONS_MAX = 100_000
 """The maximum number of sessions in the cluster. At the limit, SESSION_OPEN is refused with TOO_MANY_SESSIONS."""

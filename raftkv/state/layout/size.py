@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID_BYTES,
     HISTORY_END,
     HISTORY_PREFIX,

@@ -15,7 +15,7 @@ from typing import Final
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     AUTH_REVISIONS,
     AUTH_REVISIONS_KEY,
     ROLE_END,
@@ -24,10 +24,10 @@ from raftkv.state.keys import (
     USER_PREFIX,
     key_interval,
 )
-from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
 from raftkv.state.store import ReadableStore
+from raftkv.state.writing.overlay import Overlay
 
 ROOT: Final = "root"
 """The role with all rights. While authentication is on, the user "root" must have this role."""

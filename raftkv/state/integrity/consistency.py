@@ -1,7 +1,7 @@
 """Checks that the database entries of a state agree with each other, and hashes the entries that reads can see.
 
 A checksum shows that an entry is as it was written, but not that it should exist. A storage engine can also lose an
-entry or bring back a deleted one. The layout (`raftkv.state.keys`) is redundant enough to reveal that:
+entry or bring back a deleted one. The layout (`raftkv.state.layout.keys`) is redundant enough to reveal that:
 
 - Each readable version of a key has one put record, and one reference to it: the live key, or a history entry.
 - Each change after the compact revision that replaced a version has the history entry of that version.
@@ -22,9 +22,9 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from hashlib import blake2b
 from typing import Final
 
-from raftkv.state import keys
-from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, NO_CHANGE_ID, NO_LEASE, RECORD_HEAD_BYTES, StateHeader
-from raftkv.state.sessions import SessionAnswers
+from raftkv.state.layout import keys
+from raftkv.state.layout.keys import CHANGE_ID, CHANGE_ID_BYTES, NO_CHANGE_ID, NO_LEASE, RECORD_HEAD_BYTES, StateHeader
+from raftkv.state.records.sessions import SessionAnswers
 from raftkv.state.steps import BYTES_PER_COST
 from raftkv.state.store import KeyValueView, StateDamaged
 

@@ -1,4 +1,4 @@
-"""Measures the share of the storage quota that is taken by keys, in the bytes that `raftkv.state.size` counts.
+"""Measures the share of the storage quota that is taken by keys, in the bytes that `raftkv.state.layout.size` counts.
 
 A scan has to read a record for each key, so it is done in parts. Each part may read a different view of the database,
 so that no view stays open between the parts.
@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftkv.state import keys
-from raftkv.state.keys import CHANGE_ID_BYTES
-from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
+from raftkv.state.layout import keys
+from raftkv.state.layout.keys import CHANGE_ID_BYTES
+from raftkv.state.layout.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 from raftkv.state.steps import BYTES_PER_COST
 from raftkv.state.store import ReadableStore
 

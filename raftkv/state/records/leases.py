@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     EXPIRED,
     KEYS_BY_LEASE_PREFIX,
     LEASE_END,
@@ -30,12 +30,12 @@ from raftkv.state.keys import (
     LEASE_RECORD,
     TOMBSTONE,
 )
-from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.overlay import BYTES_PER_CHANGE, SPILL_CHANGES, Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, KeyRanges
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 from raftkv.state.store import KeyValueStore, ReadableStore
+from raftkv.state.writing.lease_key_cache import LeaseKeyCache
+from raftkv.state.writing.overlay import BYTES_PER_CHANGE, SPILL_CHANGES, Overlay
 
 TTL_MS_MIN = 2_000
 """etcd's minimum with its default settings. A node with a longer election timeout applies a higher minimum before it

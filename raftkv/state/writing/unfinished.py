@@ -10,7 +10,7 @@ of its own, because each change has a record with its key, and a history entry w
 
 from __future__ import annotations
 
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID,
     KEYS_BY_LEASE_PREFIX,
     LEASE_ID,

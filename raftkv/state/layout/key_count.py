@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftkv.state.keys import KEY_COUNT_KEY, REVISION_AND_COUNT
+from raftkv.state.layout.keys import KEY_COUNT_KEY, REVISION_AND_COUNT
 from raftkv.state.store import KeyValueStore
 
 

@@ -15,7 +15,7 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-from raftkv.state.keys import CHANGE_ID_BYTES, HISTORY_END, KEY_META, history_prefix, history_prefix_end
+from raftkv.state.layout.keys import CHANGE_ID_BYTES, HISTORY_END, KEY_META, history_prefix, history_prefix_end
 from raftkv.state.store import ReadableStore
 
 _CHANGES_PER_READ = 256

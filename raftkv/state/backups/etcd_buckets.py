@@ -1,4 +1,4 @@
-"""Converts between the state (see `raftkv.state.keys`) and the buckets of etcd's database.
+"""Converts between the state (see `raftkv.state.layout.keys`) and the buckets of etcd's database.
 
     key                   <revision>_<position>[t] -> `KeyValue`. One entry for each change; `t` marks a deletion.
                           There is no table of live keys.
@@ -31,11 +31,11 @@ from raftkv._pb.auth_pb2 import Permission, Role, User, UserAddOptions
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmMember
 from raftkv._pb.state_pb2 import EtcdLease, StoredUser
-from raftkv.state import keys
-from raftkv.state.auth import ROOT
-from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META_WITHOUT_ID, LEASE_ID, RECORD_HEAD, StateHeader
-from raftkv.state.leases import TTL_S_MAX
-from raftkv.state.size import RECORD_STORE_KEY_BYTES
+from raftkv.state.layout import keys
+from raftkv.state.layout.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META_WITHOUT_ID, LEASE_ID, RECORD_HEAD, StateHeader
+from raftkv.state.layout.size import RECORD_STORE_KEY_BYTES
+from raftkv.state.records.auth import ROOT
+from raftkv.state.records.leases import TTL_S_MAX
 from raftkv.state.store import KeyValueStore, StateDamaged, write_all
 
 Entry = tuple[bytes, bytes]

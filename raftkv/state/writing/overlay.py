@@ -4,12 +4,12 @@ The overlay lies over the state's database. One client key is represented by sev
 
 Later commands of the batch read the changes of earlier commands through the overlay. At the end of the batch, the state
 machine stores all changes in one write. A very large batch *spills* into the database before that; see
-`raftkv.state.unfinished`.
+`raftkv.state.writing.unfinished`.
 
 A put or delete *opens* a new revision, unless one is open already. All further changes belong to that revision until
 `close_revision` is called. A *change id* consists of the revision and the change's position within it.
 
-The prefix of a database key says what the database entry holds (see `raftkv.state.keys`):
+The prefix of a database key says what the database entry holds (see `raftkv.state.layout.keys`):
 
     b"c"     the current metadata of a live key
     b"h"     the history of a key: its metadata before a change
@@ -25,7 +25,7 @@ from itertools import islice
 
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.index.pages import Pair
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
     KEY_META,
@@ -41,12 +41,12 @@ from raftkv.state.keys import (
     TOMBSTONE,
     history_prefix,
 )
-from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.mvcc import Reader
-from raftkv.state.operations import Operations
-from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
+from raftkv.state.layout.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.steps import STEP_COST, Steps
 from raftkv.state.store import KeyValueStore
+from raftkv.state.writing.lease_key_cache import LeaseKeyCache
+from raftkv.state.writing.operations import Operations
 
 NOT_PENDING = b"\xff absent"
 """A sentinel for a key that is not in `Overlay.pending`. None cannot be used, because it marks a deleted key."""
@@ -89,7 +89,7 @@ class Overlay:
         corruption. The state machine clears the list after hashing it.
         """
         self.added_bytes = 0
-        """The growth of the key space in bytes, including the open revision; see `raftkv.state.size`."""
+        """The growth of the key space in bytes, including the open revision; see `raftkv.state.layout.size`."""
         self.unspilled_changes = 0
         self.spill_changes = SPILL_CHANGES
         self.write_spilled: Callable[[dict[bytes, bytes | None]], None] | None = None

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID,
     KEY_META_BYTES,
     NO_CHANGE_ID,

@@ -1,8 +1,8 @@
 """Repairs the live keys of a state that fails its consistency check, during a restore or a recovery.
 
-The check is in `raftkv.state.consistency`. The records of changes are taken as the truth, because each change writes a
-new record, and only the removal of compacted data deletes any. The history entries are left as they are, because a new
-cluster compacts all of them.
+The check is in `raftkv.state.integrity.consistency`. The records of changes are taken as the truth, because each change
+writes a new record, and only the removal of compacted data deletes any. The history entries are left as they are,
+because a new cluster compacts all of them.
 """
 
 from __future__ import annotations
@@ -13,9 +13,16 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from raftkv._pb.state_pb2 import StoredQuota
-from raftkv.state import keys
-from raftkv.state.consistency import StateInconsistent, readable, stored_header
-from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, LIVE_KEY_PREFIX, RECORD_HEAD, RECORD_HEAD_BYTES, StateHeader
+from raftkv.state.integrity.consistency import StateInconsistent, readable, stored_header
+from raftkv.state.layout import keys
+from raftkv.state.layout.keys import (
+    CHANGE_ID,
+    CHANGE_ID_BYTES,
+    LIVE_KEY_PREFIX,
+    RECORD_HEAD,
+    RECORD_HEAD_BYTES,
+    StateHeader,
+)
 from raftkv.state.store import KeyValueStore, StateDamaged, write_all
 
 _Writes = dict[bytes, bytes | None]

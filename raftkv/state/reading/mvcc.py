@@ -6,7 +6,7 @@ another thread. An overlay shows the database together with changes that are not
 The live keys come from the `LiveIndex`, as far as it has them in memory.
 
 A *change id* consists of a revision and the position of the change within that revision. The database has three kinds
-of entries, which `raftkv.state.keys` describes in detail:
+of entries, which `raftkv.state.layout.keys` describes in detail:
 - `c` + key: the current metadata of a *live* key, which is a key that exists now.
 - `h` + key + change id: a history entry, which holds the metadata that the change replaced.
 - `r` + change id: the *record* of the change, which holds a header (`RECORD_HEAD`), the key and the value.
@@ -28,8 +28,7 @@ from raftkv._pb.common_pb2 import Event, KeyValue
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.index.pages import Pair
 from raftkv.state.index.past import Count, Difference, Past, find
-from raftkv.state.key_history import SeekCost, blind_seeks_cost, change_ids
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
     EXPIRED,
@@ -46,6 +45,7 @@ from raftkv.state.keys import (
     history_prefix_end,
     key_from_history_prefix,
 )
+from raftkv.state.reading.key_history import SeekCost, blind_seeks_cost, change_ids
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, TooMuchWork, in_steps
 from raftkv.state.store import ReadableStore, StateDamaged

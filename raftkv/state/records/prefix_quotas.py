@@ -34,7 +34,7 @@ from itertools import count
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest
 from raftkv._pb.quota_pb2 import PrefixQuota, QuotaDeleteResponse, QuotaSetRequest
 from raftkv._pb.state_pb2 import StoredQuota
-from raftkv.state.keys import (
+from raftkv.state.layout.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
     NO_CHANGE_ID,
@@ -47,12 +47,12 @@ from raftkv.state.keys import (
     key_interval,
     prefix_end,
 )
-from raftkv.state.mvcc import Reader
-from raftkv.state.overlay import Overlay
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import KeyRanges, Span
 from raftkv.state.steps import BYTES_PER_COST, Steps
 from raftkv.state.store import ReadableStore
+from raftkv.state.writing.overlay import Overlay
 
 QUOTAS_MAX = 1_000
 STEP_KEYS = 256

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Generator, Iterable, Iterator
 from hashlib import blake2b
 
-from raftkv.state.mvcc import Reader
+from raftkv.state.reading.mvcc import Reader
 from raftkv.state.results import HashKVResult, RefusalCode, Refused
 
 # The rolling hash before a log entry, and the index and term of that entry.

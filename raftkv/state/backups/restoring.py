@@ -38,11 +38,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raftkv.raft.types import ConfChange, Entry, EntryKind
-from raftkv.state import hashing
 from raftkv.state.commands import BUMP_MIN as BUMP_MIN
 from raftkv.state.commands import JUMP_CONTEXT, Group, decode_batch_or_empty, groups_in_context
-from raftkv.state.compaction import sweep_start
-from raftkv.state.keys import (
+from raftkv.state.integrity import hashing
+from raftkv.state.layout.keys import (
     AUTH_REVISIONS,
     AUTH_REVISIONS_KEY,
     CONF_KEY,
@@ -60,8 +59,9 @@ from raftkv.state.keys import (
     StateHeader,
 )
 from raftkv.state.machine import StateMachine
-from raftkv.state.sessions import ENTRY_INDEX_MAX
+from raftkv.state.records.sessions import ENTRY_INDEX_MAX
 from raftkv.state.store import KeyValueStore, StateDamaged
+from raftkv.state.writing.compaction import sweep_start
 
 BUMP_MAX = 1_000_000_000_000
 """The largest amount (*bump*) that a restore may add to the revision, index and term. Bumps add up over restores, and

@@ -38,13 +38,13 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META, RECORD_PREFIX, key_interval
-from raftkv.state.mvcc import Reader
-from raftkv.state.overlay import Overlay
-from raftkv.state.prefix_quotas import PrefixQuotas
+from raftkv.state.layout.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META, RECORD_PREFIX, key_interval
+from raftkv.state.reading.mvcc import Reader
+from raftkv.state.records.prefix_quotas import PrefixQuotas
 from raftkv.state.responses import ResponseBuilder
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Refused
 from raftkv.state.steps import BYTES_PER_COST, Steps
+from raftkv.state.writing.overlay import Overlay
 
 LeaseExists = Callable[[int], bool]
 """A function that returns whether a lease with the given id exists."""

@@ -33,16 +33,23 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 from raftkv._pb.kv_pb2 import Guard
-from raftkv.state.auth import AuthState
 from raftkv.state.commands import CALL_LAYOUT, IDENTITY_BYTES, CommandFields, CommandKind
-from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE_ID, RECORD_HEAD, history_prefix
-from raftkv.state.known_fields import KnownFields, discard_foreign_fields
-from raftkv.state.overlay import Overlay
-from raftkv.state.prefix_quotas import PrefixQuotas
+from raftkv.state.layout.keys import (
+    CHANGE_ID_BYTES,
+    KEY_META,
+    KEY_META_BYTES,
+    NO_CHANGE_ID,
+    RECORD_HEAD,
+    history_prefix,
+)
+from raftkv.state.layout.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
+from raftkv.state.records.auth import AuthState
+from raftkv.state.records.prefix_quotas import PrefixQuotas
+from raftkv.state.records.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, PUT_ANSWER, SessionAnswers, Sessions
 from raftkv.state.results import PUT_DONE_BYTES, PUT_DONE_TAG, PutDone, Result
 from raftkv.state.rights import ALL_KEYS, KeyRanges, Span
-from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, PUT_ANSWER, SessionAnswers, Sessions
-from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
+from raftkv.state.transactions.known_fields import KnownFields, discard_foreign_fields
+from raftkv.state.writing.overlay import Overlay
 
 _PUT = int(CommandKind.PUT)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)

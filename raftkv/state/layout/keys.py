@@ -145,7 +145,7 @@ misread the LOST_WRITES alarm.
 """
 UNFINISHED = 0x80
 """A flag in the format byte of the state's header. It is set while the database holds changes beyond its applied index;
-see `raftkv.state.unfinished`.
+see `raftkv.state.writing.unfinished`.
 """
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36

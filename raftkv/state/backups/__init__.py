@@ -1,0 +1,1 @@
+"""Converts a state to and from backups, including the snapshots of etcd."""

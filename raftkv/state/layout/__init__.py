@@ -1,0 +1,1 @@
+"""The layout of the state in its database, and the measures of its size."""

@@ -1,0 +1,1 @@
+"""Reads the key space at the current or a past revision."""

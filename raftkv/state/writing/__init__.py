@@ -1,0 +1,1 @@
+"""Buffers the changes of a batch, writes them to the database atomically, and removes compacted data."""
