@@ -58,7 +58,9 @@ from raftkv.replica.comparison import Finding, judge
 from raftkv.replica.scrub import Scrub, ScrubPass, ScrubReport, ScrubRequest, needs_pass
 from raftkv.state.integrity.consistency import DIGEST_FORMAT
 from raftkv.state.integrity.hashing import HASH_FORMAT, RecentHashes
-from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
+from raftkv.state.integrity.soundness import Divergence
+from raftkv.state.machine import StateMachine
+from raftkv.state.records.alarms import REPLICA_DIFFERS
 
 ROUND_PAUSE_S = 20.0
 """The pause between two rounds of the corruption check."""
@@ -102,7 +104,7 @@ class StateHashRequest:
     scrubs: bool = False
     """Whether the sender's version supports the scrub, and so asks the members for scrub passes."""
     is_disputed: bool = False
-    """Whether the voters differ and nothing shows which is right; see `StateMachine.is_disputed`.
+    """Whether the voters differ and nothing shows which is right; see `Soundness.is_disputed`.
 
     The leader sends this flag because its successor must know of the dispute before it has compared the replicas
     itself.
@@ -301,7 +303,7 @@ class CorruptionCheck:
                 self._asked_by = sender
                 if message.scrubs:
                     self.scrub.led_at = self._clock()
-                    self._host.machine.set_disputed(message.is_disputed)
+                    self._host.machine.soundness.set_disputed(message.is_disputed)
                 self.applied()
         elif isinstance(message, StateHashReply):
             if not message.round:
@@ -346,15 +348,13 @@ class CorruptionCheck:
             # that has outvoted this node's hash may itself be corrupt, so this node only stops serving, and keeps its
             # data.
             verdict = replace(verdict, sentence=Sentence.SUSPECT)
-        is_final = machine.is_diverged and not machine.is_suspect
+        is_final = machine.soundness.divergence is Divergence.CONFIRMED
         if is_final and verdict.sentence in (Sentence.SUSPECT, Sentence.CLEARED):
             return
         if self._last_reported not in ((machine, Sentence.REPAIR), (machine, verdict.sentence)):
             self._last_reported = (machine, verdict.sentence)
-            # While `is_diverged` is set, the node rejects client requests.
-            machine.is_diverged = verdict.sentence is not Sentence.CLEARED
-            machine.is_suspect = verdict.sentence is Sentence.SUSPECT
-            if machine.is_diverged:
+            machine.soundness.set_divergence(_divergence_after(verdict.sentence))
+            if machine.soundness.is_diverged:
                 self._host.on_corrupt_state(verdict)
 
     def connected(self) -> None:
@@ -368,9 +368,9 @@ class CorruptionCheck:
         host = self._host
         now = self._clock()
         self.scrub.work()
-        if host.machine.damage and not self._has_announced_damage and self._asked_by is not None:
+        if host.machine.soundness.damage and not self._has_announced_damage and self._asked_by is not None:
             self._send(self._asked_by, StateHashReply(host.term, round=0, index=0, hash=0))
-        self._has_announced_damage = bool(host.machine.damage)
+        self._has_announced_damage = bool(host.machine.soundness.damage)
         if not host.is_leader:
             self._round = None
             self._was_leading = False
@@ -388,7 +388,7 @@ class CorruptionCheck:
             finding = finished_round.judge(host.voters(), host.voters_on_record())
             self._conclude(finished_round.request, finding)
             is_scrubbing = self._keep_scrubbing(finding, now)
-            alarmed = host.machine.diverged_members
+            alarmed = host.machine.alarms.diverged_members
             is_repairing = finding.wrong or finding.suspects or alarmed
             self._next_round_at = now + (SHORT_PAUSE_S if is_scrubbing or is_repairing else ROUND_PAUSE_S)
 
@@ -398,7 +398,7 @@ class CorruptionCheck:
         self._round_number = self._round_number % (1 << 63) + 1
         machine = host.machine
         request = StateHashRequest(
-            host.term, self._round_number, machine.applied_index, scrubs=True, is_disputed=machine.is_disputed
+            host.term, self._round_number, machine.applied_index, scrubs=True, is_disputed=machine.soundness.is_disputed
         )
         self._round = Round(request, host.active_members())
         self._round_deadline = now + REPLY_MAX_S
@@ -423,10 +423,10 @@ class CorruptionCheck:
         """Act on the result of a comparison: send verdicts to the affected members, and advance the repairs."""
         host = self._host
         if finding.is_disputed is not None:
-            host.machine.set_disputed(finding.is_disputed)
+            host.machine.soundness.set_disputed(finding.is_disputed)
         # A dispute between the replicas lasts until it is settled, even while a voter is down or the next scrub pass is
         # still running.
-        is_unsettled = host.machine.is_disputed and (self.lacks_majority or finding.is_disputed is None)
+        is_unsettled = host.machine.soundness.is_disputed and (self.lacks_majority or finding.is_disputed is None)
         self.lacks_majority = finding.lacks_majority or is_unsettled
         if finding.lacks_majority:
             host.on_no_majority(finding)
@@ -462,7 +462,7 @@ class CorruptionCheck:
             return finding.wrong
         if finding.right_hash is None:
             return ()
-        alarmed = host.machine.diverged_members
+        alarmed = host.machine.alarms.diverged_members
         learners = host.learners()
         joining = host.joining_learners()
         for member in sorted(alarmed - finding.wrong - finding.unsound):
@@ -486,3 +486,9 @@ class CorruptionCheck:
                 # which operators use, affects the whole cluster.
                 host.propose_alarm(AlarmRequest(action=REPLICA_DIFFERS, memberID=member, alarm=CORRUPT))  # type: ignore[arg-type]
         return alarmed.intersection(repairs)
+
+
+def _divergence_after(sentence: Sentence) -> Divergence:
+    if sentence is Sentence.CLEARED:
+        return Divergence.NONE
+    return Divergence.SUSPECTED if sentence is Sentence.SUSPECT else Divergence.CONFIRMED

@@ -20,6 +20,7 @@ from raftkv.common.unreadable import Unreadable
 from raftkv.state.index.check import agrees_with_store
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.integrity.consistency import DIGEST_FORMAT, StateInconsistent, digest_steps
+from raftkv.state.integrity.soundness import Divergence
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import KeyValueView
 
@@ -158,12 +159,13 @@ class Scrub:
 
     def report(self) -> ScrubReport:
         """Return the result of this node's last scrub pass and its current scrub status, for the leader."""
-        machine = self._machine()
+        soundness = self._machine().soundness
         last = self.last
         index, digest = (0, b"") if last is None else (last.index, last.digest)
         is_due = last is None or self._clock() - self.finished_at >= INTERVAL_S
-        is_unsound = bool(machine.damage) or (machine.is_diverged and not machine.is_suspect)
-        return ScrubReport(index, digest, is_unsound, is_due, self.running is not None, machine.is_suspect)
+        is_unsound = bool(soundness.damage) or soundness.divergence is Divergence.CONFIRMED
+        is_suspect = soundness.divergence is Divergence.SUSPECTED
+        return ScrubReport(index, digest, is_unsound, is_due, self.running is not None, is_suspect)
 
     def on_request(self, request: ScrubRequest) -> None:
         """Begin a scrub pass as soon as the log index that the leader has requested is applied."""
@@ -209,6 +211,6 @@ class Scrub:
         ended, self.running = self.running, None
         self._ended_at = self._clock()
         if ended is not None and (ended.digest or ended.problem):
-            ended.machine.damage = ended.machine.damage or ended.problem
+            ended.machine.soundness.note_damage(ended.problem)
             self._last = ended
             self.finished_at = self._ended_at

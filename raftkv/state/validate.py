@@ -26,9 +26,9 @@ from raftkv._pb.kv_pb2 import (
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.state_pb2 import SessionOpen
 from raftkv._pb.watch_pb2 import WatchCreateRequest
+from raftkv.state.apply.table import SESSION_COMMANDS
 from raftkv.state.layout.keys import key_interval
 from raftkv.state.records.leases import TTL_MS_MAX, TTL_S_MAX
-from raftkv.state.records.sessions import SESSION_COMMANDS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,8 +30,8 @@ def any_command(choose, kv):
     """
     machine, ops = kv.machine, Ops(choose)
     ops.keys, ops.revision = KEYS, machine.revision
-    if choose.chance(20 if machine.alarms else 2):
-        action = AlarmRequest.DEACTIVATE if machine.alarms else AlarmRequest.ACTIVATE
+    if choose.chance(20 if machine.alarms.active else 2):
+        action = AlarmRequest.DEACTIVATE if machine.alarms.active else AlarmRequest.ACTIVATE
         return command(AsUser(NODE_IDENTITY, AlarmRequest(action=action, memberID=1, alarm=NOSPACE)))
     if machine.sessions and choose.chance(35):
         return restricted_command(choose, kv)

@@ -363,7 +363,7 @@ async def test_a_learner_is_not_promoted_while_its_repair_is_under_way(virtual):
     await start(virtual, 1, learners=1)
     voter, learner = virtual.members
     await damage([learner], A_ROLE)
-    await until(lambda: voter.node.api.machine.diverged_members)
+    await until(lambda: voter.node.api.machine.alarms.diverged_members)
     async with virtual.client(voter, retry=None) as client:
         with pytest.raises(raftkv.RaftkvError, match="in sync"):
             await client.cluster.promote(learner.node.api.node_id)
@@ -542,7 +542,7 @@ async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeyp
     async with virtual.client(healthy, timeout=20) as client:
         await client.cluster.remove(late.node.api.node_id)
         await client.cluster.remove(leader.node.api.node_id)
-    await until(lambda: not healthy.node.api.machine.is_disputed)
+    await until(lambda: not healthy.node.api.machine.soundness.is_disputed)
 
 
 @pytest.mark.slow

@@ -40,7 +40,7 @@ class Lookahead:
         self._ended: set[int] = set()
         # For each lease, the log index and the remaining milliseconds of the last checkpoint that was read.
         self._checkpoints: dict[int, tuple[Index, int]] = {}
-        self._may_refuse_checkpoints = machine.corrupt
+        self._may_refuse_checkpoints = machine.alarms.is_corrupt
 
     def read_on(self) -> bool:
         """Read the next log entries, and return whether the end of the log is reached.

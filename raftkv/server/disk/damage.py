@@ -32,9 +32,9 @@ def damage_in(error: BaseException) -> str:
 
 def note_damage(machine: StateMachine, problem: str) -> None:
     """Record and log the first sign that a state is damaged. Callable from any thread."""
-    if machine.damage:
+    if machine.soundness.damage:
         return
-    machine.damage = problem
+    machine.soundness.note_damage(problem)
     structlog.get_logger().error(
         "replica_damaged",
         reason=problem,

@@ -89,7 +89,7 @@ class DiskAlarm:
         storage = self._storage
         room = self._room
         budget = self._storage.budget
-        room.has_alarm = any(kind == NOSPACE for _, kind in storage.machine.alarms)
+        room.has_alarm = storage.machine.alarms.is_out_of_space
         room.snapshot_bytes = storage.snapshot_bytes()
         budget.is_shielded = budget.is_full and room.verdict != Verdict.NONE and not self._is_leader()
         if budget.is_full:
@@ -115,7 +115,7 @@ class DiskAlarm:
 
     def _note_others(self) -> None:
         machine = self._storage.machine
-        changes, machine.nospace_changes = machine.nospace_changes, {}
+        changes = machine.alarms.take_nospace_changes()
         if machine is not self._machine:
             # A snapshot has replaced the state. The other members' NOSPACE alarms may meanwhile have been raised again
             # for another reason, so forget which of them were caused by full disks.
@@ -145,7 +145,7 @@ class DiskAlarm:
             for member in sorted(self._others):
                 await self._set(AlarmRequest.DEACTIVATE, member)
                 # Make `_note_others` forget the member, even if its alarm had ended already.
-                self._storage.machine.nospace_changes.setdefault(member, False)
+                self._storage.machine.alarms.note_nospace_ended(member)
                 structlog.get_logger().info("disk_alarm_ended", detail="enough disks have room again")
         self._is_ending = False
 
@@ -191,7 +191,7 @@ class DiskAlarm:
 
     async def _end(self) -> None:
         raises = self._raises
-        was_active = (self._storage.identity.node_id, NOSPACE) in self._storage.machine.alarms
+        was_active = (self._storage.identity.node_id, NOSPACE) in self._storage.machine.alarms.active
         # After a failure, `update` tries again.
         with contextlib.suppress(RequestError):
             # Deactivate the alarm even if it does not seem to be active, because this node's state may lag.

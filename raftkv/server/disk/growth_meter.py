@@ -106,7 +106,7 @@ class GrowthMeter:
     def work(self) -> None:
         """Start a measurement if one is due. Call this several times a second while the state is up to date."""
         machine = self._storage.machine
-        if not self._job.is_running and machine.size.known and not machine.damage and self._is_due(machine):
+        if not self._job.is_running and machine.size.known and not machine.soundness.damage and self._is_due(machine):
             self._job.start(self._measure, machine)
 
     def _is_due(self, machine: StateMachine) -> bool:

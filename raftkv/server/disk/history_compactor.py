@@ -126,7 +126,7 @@ class HistoryCompactor:
             while True:
                 await self._finish_sweep()
                 machine = self._storage.machine
-                if machine.is_sweep_stuck or (machine.damage and not machine.size.known):
+                if machine.is_sweep_stuck or (machine.soundness.damage and not machine.size.known):
                     # This node's state is damaged, so the node would see no space being freed. Stop, or it would keep
                     # compacting until the whole cluster's history is gone.
                     break

@@ -263,10 +263,12 @@ class Metrics:
         yield _gauge(
             "raftkv_sessions", "Client sessions in the cluster, used to deduplicate writes.", len(machine.sessions)
         )
-        active_alarms = {kind for _, kind in machine.alarms}
+        active_alarms = {kind for _, kind in machine.alarms.active}
         alarms = {AlarmType.Name(kind): kind in active_alarms for kind in (NOSPACE, CORRUPT, LOST_WRITES)}
         yield _gauge("raftkv_alarm", "1 while the alarm is active.", alarms, "alarm")
-        by_member = {(f"{member:x}", AlarmType.Name(AlarmType.ValueType(kind))): 1 for member, kind in machine.alarms}
+        by_member = {
+            (f"{member:x}", AlarmType.Name(AlarmType.ValueType(kind))): 1 for member, kind in machine.alarms.active
+        }
         yield _gauge("etcd_debugging_server_alarms", "1 per active alarm.", by_member, "server_id", "alarm_type")
 
     def _operation_metrics(self) -> Iterator[Metric]:

@@ -88,11 +88,11 @@ class Probes:
         """Return the types of the active alarms. Omit LOST_WRITES, and the CORRUPT alarms of diverged peers."""
         machine = self._node.machine
         # A member has *diverged* if its state differs from the majority's.
-        diverged_peers = machine.diverged_members - {self._node.node_id}
+        diverged_peers = machine.alarms.diverged_members - {self._node.node_id}
         return sorted(
             {
                 alarm_type
-                for member, alarm_type in machine.alarms
+                for member, alarm_type in machine.alarms.active
                 if alarm_type != LOST_WRITES and (alarm_type != CORRUPT or member not in diverged_peers)
             }
         )

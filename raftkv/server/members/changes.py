@@ -194,7 +194,7 @@ class MemberChanges:
             raise LearnerNotReady
         # A promotion registers the member's current data directory. So do not promote a learner whose replica has
         # diverged, because that learner is about to replace its directory.
-        if member_id in node.machine.diverged_members:
+        if member_id in node.machine.alarms.diverged_members:
             raise LearnerNotReady
         await self._propose(ConfChangeKind.ADD_VOTER, member_id, deadline)
         response = MemberPromoteResponse(members=members_to_wire(node))
@@ -306,7 +306,7 @@ class MemberChanges:
         node = self._node
         voters = set(node.conf.voters) - {member_id}
         progress = node.members.peer_progress()
-        wrong = voters & node.machine.diverged_members
+        wrong = voters & node.machine.alarms.diverged_members
         if wrong and member_id in node.conf.voters:
             away = {
                 voter for voter, each in progress.items() if each.is_left_out or not (each.active and each.on_record)

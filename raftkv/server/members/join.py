@@ -307,7 +307,7 @@ class MemberListService:
                 for member in node.members.all()
             ],
             history=node.history_id,
-            is_unsound=bool(node.machine.damage) or node.machine.is_diverged,
+            is_unsound=node.machine.soundness.is_unsound,
         )
         response.header.cluster_id = node.cluster_id
         call.send_response_headers()

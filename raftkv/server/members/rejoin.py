@@ -73,4 +73,4 @@ async def _is_past_repair(node: NodeApi) -> bool:
         await node.read_barrier(None)
     except RequestError:
         return False
-    return node.node_id not in node.machine.diverged_members
+    return node.node_id not in node.machine.alarms.diverged_members

@@ -330,7 +330,7 @@ def _replay(
             last_written_at=best.survivor.written_s(),
             leases=len(machine.leases),
             sessions=len(machine.sessions),
-            alarms=len(machine.alarms),
+            alarms=len(machine.alarms.active),
             members={member.name: member for member in machine.members.values()},
             cluster_size=len(conf.members()),
             has_majority=has_every_write and not damage and not preserved and mended is None,

@@ -69,7 +69,7 @@ class NodeConditions:
         return ActiveCondition(name, f"{attributes.name if attributes else f'member {member:x}'} {text}", member)
 
     def _alarms(self) -> Iterator[ActiveCondition]:
-        for member, kind in sorted(self._node.machine.alarms):
+        for member, kind in sorted(self._node.machine.alarms.active):
             alarm = AlarmType.Name(AlarmType.ValueType(kind))
             if member:
                 yield self._about(BY_ALARM[alarm].name, member, f"has the alarm {alarm}")
@@ -85,7 +85,7 @@ class NodeConditions:
             yield ActiveCondition("election_withheld")
         if self._corruption_check.lacks_majority and self._node.leader == self._node.node_id:
             yield ActiveCondition("replicas_disagree")
-        if damage := self._node.machine.damage:
+        if damage := self._node.machine.soundness.damage:
             yield ActiveCondition("replica_damaged", damage)
         for path, facts in self._storage.damaged_copies().items():
             unchecked = "" if facts.get("history_checked") else _HISTORY_UNCHECKED

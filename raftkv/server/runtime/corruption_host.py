@@ -98,7 +98,7 @@ class NodeCorruptionHost(RaftView):
             index=verdict.index,
             own=f"{local_hash:x}",
             right=f"{verdict.hash:x}",
-            reason=storage.machine.damage
+            reason=storage.machine.soundness.damage
             or f"its {'stored data differs' if local_hash == verdict.hash else 'changes differ'} from the majority's",
             detail="this node's state is wrong, so the node will not serve clients; "
             + ("it now fetches a fresh copy" if can_rebuild else "it keeps its data until it can be repaired"),

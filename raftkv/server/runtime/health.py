@@ -117,7 +117,7 @@ class NodeHealth:
             is_left_out=raft.room.is_left_out,
             is_disk_stalled=status.is_disk_stalled(self._log_writer.late_since),
             lacks_state=self._first_state.is_lacking(),
-            is_diverged=machine.is_diverged,
+            is_diverged=machine.soundness.is_diverged,
             is_restoring=self._driver().is_installing or has_backlog,
             lacks_leader=status.lacks_leader(leader),
             follows_leader=leader not in (0, node.node_id),

@@ -106,8 +106,7 @@ class SampleService:
                     # wait.
                     yield INTERVAL_S / 10
                     continue
-                # `machine.corrupt` is True while a cluster-wide CORRUPT alarm is active.
-                if machine.alarms and machine.corrupt:
+                if machine.alarms.is_corrupt:
                     raise Corrupt
                 # `load_step` loads a small part of the sample's data. It returns False while parts are missing.
                 if not sampler.load_step():

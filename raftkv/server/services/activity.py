@@ -150,7 +150,7 @@ class ActivityService:
             scrub=ScrubFacts(
                 finished_time=self._node.last_scrub_time,
                 index=scrub.index,
-                digest=b"" if self._node.machine.damage else scrub.digest,
+                digest=b"" if self._node.machine.soundness.damage else scrub.digest,
                 is_running=scrub.is_running,
             ),
         )

@@ -45,7 +45,7 @@ from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.state.commands import CommandKind
-from raftkv.state.machine import alarm_matches
+from raftkv.state.records.alarms import alarm_matches
 from raftkv.state.results import Refusal, Refused
 
 ETCD_VERSION = "3.6.0"
@@ -132,7 +132,7 @@ class MaintenanceService:
             if request.action == AlarmRequest.ACTIVATE:
                 alarms = [AlarmMember(memberID=request.memberID, alarm=request.alarm)]
             else:
-                alarms = [alarm for alarm in alarms if (alarm.memberID, alarm.alarm) not in node.machine.alarms]
+                alarms = [alarm for alarm in alarms if (alarm.memberID, alarm.alarm) not in node.machine.alarms.active]
         response = AlarmResponse(alarms=alarms)
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
@@ -144,9 +144,9 @@ class MaintenanceService:
             AlarmMember(
                 memberID=member,
                 alarm=AlarmType.ValueType(kind),
-                lost_writes=machine.lost_writes(member) if kind == LOST_WRITES else (),
+                lost_writes=machine.alarms.lost_writes(member) if kind == LOST_WRITES else (),
             )
-            for member, kind in sorted(machine.alarms)
+            for member, kind in sorted(machine.alarms.active)
         ]
 
     async def status(self, raw: bytes, context: Context) -> bytes:
@@ -181,7 +181,7 @@ class MaintenanceService:
         response.errors.extend(f"raftkv: {reason}" for reason in sorted(reasons))
         response.errors.extend(
             f"memberID:{member} alarm:{AlarmType.Name(AlarmType.ValueType(kind))}"
-            for member, kind in sorted(node.machine.alarms)
+            for member, kind in sorted(node.machine.alarms.active)
         )
         for condition in node.conditions():
             detail = condition.detail

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv._pb.maintenance_pb2 import NOSPACE
 from raftkv.common import time_limits
 from raftkv.server.errors import Corrupt, NoSpace, RequestTimeout
 from raftkv.server.load.limits import Inflight, stored_results_max
@@ -56,7 +55,7 @@ class StorageQuota:
         """
         self._node.verdict.check()
         machine = self._node.machine
-        if machine.alarms and machine.corrupt:
+        if machine.alarms.is_corrupt:
             raise Corrupt
 
     async def check_space(self, size: int = 0) -> None:
@@ -106,7 +105,7 @@ class StorageQuota:
         node = self._node
         inflight = self._inflight
         machine = node.machine
-        if machine.alarms or node.out_of_service:
+        if machine.alarms.active or node.out_of_service:
             self._check_alarms()
         used_bytes = inflight.bytes + inflight.requests * OVERHEAD_BYTES
         if not machine.size.known or used_bytes + machine.size.bytes >= self._surely_fits_bytes:
@@ -115,7 +114,7 @@ class StorageQuota:
 
     def _check_alarms(self) -> None:
         self.check_not_corrupt()
-        if any(alarm_type == NOSPACE for _member_id, alarm_type in self._node.machine.alarms):
+        if self._node.machine.alarms.is_out_of_space:
             raise NoSpace
 
     async def _fits(self, needed_bytes: int) -> bool:

@@ -142,7 +142,7 @@ class Backups:
             yield stream
 
     def _check_sound(self) -> None:
-        if self._storage.machine.is_unsound:
+        if self._storage.machine.soundness.is_unsound:
             raise NoBackup(_UNSOUND)
 
     async def _start(

@@ -155,7 +155,7 @@ class SnapshotSender:
         budget.resume(self._spool.discard)
         machine = self._storage.machine
         try:
-            if machine.is_unsound or machine.is_disputed:
+            if machine.soundness.is_unsound or machine.soundness.is_disputed:
                 # Pause before failing, because Raft would request another snapshot at once.
                 await asyncio.sleep(NO_ROOM_PAUSE_S)
                 raise SnapshotFailed("this node's data may be wrong, so it is not copied; run `raftkv doctor`")
@@ -176,7 +176,7 @@ class SnapshotSender:
         except StateInconsistent as error:
             note_damage(machine, str(error))
         except Unreadable:
-            log.warning("snapshot_failed", index=snapshot_index, reason=machine.damage)
+            log.warning("snapshot_failed", index=snapshot_index, reason=machine.soundness.damage)
         except NoRoom as error:
             log.warning("snapshot_failed", index=snapshot_index, reason=str(error))
             self._raft.room.cannot_send_snapshot()

@@ -120,6 +120,10 @@ class Leases:
         # The events that `take_events` will return. This is None until `take_events` is first called.
         self._events: list[LeaseEvent] | None = None
 
+    def exists(self, lease: int) -> bool:
+        """Return whether a lease with this id exists."""
+        return lease in self.records
+
     def keys_of(self, source: ReadableStore, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Iterate over the keys of a lease, from the cache if it has the lease, and otherwise from `source`.
 

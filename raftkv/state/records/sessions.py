@@ -41,7 +41,6 @@ import struct
 from collections import Counter
 
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
-from raftkv.state.commands import CommandKind
 from raftkv.state.layout.keys import (
     LARGE_ANSWER_ID,
     LARGE_ANSWER_PREFIX,
@@ -82,19 +81,6 @@ RESULT_NOT_KEPT, which only records that the call was executed.
 TTL_MS_DEFAULT = 60 * 60 * 1000
 TTL_MS_MIN = 10_000
 TTL_MS_MAX = 24 * 60 * 60 * 1000
-
-SESSION_COMMANDS = frozenset(
-    int(kind)
-    for kind in (
-        CommandKind.PUT,
-        CommandKind.DELETE_RANGE,
-        CommandKind.TXN,
-        CommandKind.COMPACT,
-        CommandKind.LEASE_GRANT,
-        CommandKind.LEASE_REVOKE,
-    )
-)
-"""The kinds of commands that are allowed within a session."""
 
 _SEQ = struct.Struct(">Q")
 _ACKNOWLEDGED = struct.Struct(">QQ")  # session id, `first_incomplete`
@@ -348,9 +334,9 @@ class Sessions:
         return None
 
     def check_call(
-        self, overlay: Overlay, session: int, seq: int, first_incomplete: int, kind: int
+        self, overlay: Overlay, session: int, seq: int, first_incomplete: int, is_kind_allowed: bool
     ) -> Result | RefusalCode | None:
-        """Decide whether a call is executed.
+        """Decide whether a call is executed. `is_kind_allowed` says whether its kind of command may be in a session.
 
         Returns:
             The stored answer or a refusal, to be sent to the client. None if the call must be executed; in that case,
@@ -362,7 +348,7 @@ class Sessions:
             if session not in self.ttls:
                 return RefusalCode.SESSION_EXPIRED
             answers = self._answers_of(overlay, session)
-        if not seq or kind not in SESSION_COMMANDS:
+        if not seq or not is_kind_allowed:
             return RefusalCode.MALFORMED
         if session != self._last_used_session:
             self._record_use(session)

@@ -138,7 +138,7 @@ def _is_healthy(leader: OperatedNode, members: list[OperatedNode]) -> bool:
     return (
         not conf.joint
         and not conf.joining
-        and not leader.machine.diverged_members
+        and not leader.machine.alarms.diverged_members
         and all(
             node.up and node.lineage == leader.lineage and not node.admission_check.standing.reason for node in members
         )

@@ -26,7 +26,7 @@ from raftkv.cli.keys import txn
 from raftkv.rpc.header_codec import HeaderDecoder
 from raftkv.server.peers import codec
 from raftkv.state.backups import etcd_buckets
-from raftkv.state.machine import StateMachine
+from raftkv.state.records.alarms import Alarms
 from raftkv.storage.log import opening
 from raftkv.storage.snapshots import format as snapshot_format
 from tests.soak.finding import Finding
@@ -74,7 +74,7 @@ MUTANTS = {
     # The encoder of an Append cuts the commit index to 31 bits.
     "peers": (codec._encode_append, "message.commit", "message.commit % (1 << 31)", AssertionError),
     # An alarm is not stored, so a restart loses it.
-    "commands": (StateMachine._set_alarm, 'b"" if alarm in alarms else None', "None", AssertionError),
+    "commands": (Alarms._change, "_ORDINARY if alarm in active else None", "None", AssertionError),
     # A starting node accepts a log whose commit index lies beyond its last entry.
     "log": (opening.load, "or tail.commit > log_index.last", "", AssertionError),
     # The reader of snapshots accepts a block whose last record is cut short.

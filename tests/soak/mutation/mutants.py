@@ -33,6 +33,7 @@ SCOPE = {
     "raftkv/state/*/lease*.py": "",
     "raftkv/state/records/sessions.py": "",
     "raftkv/state/machine.py": "lease|session",
+    "raftkv/state/apply/*.py": "lease|session",
     "raftkv/state/**/*.py": "guard",
     "raftkv/storage/**/*.py": "sync",
     "raftkv/common/file_sync.py": "sync",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import itertools
 import math
 from typing import TYPE_CHECKING, Any
@@ -19,7 +20,9 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
 from raftkv.raft.election_timeout import TIMEOUTS_MAX
 from raftkv.replica.leases.manager import RETRY_TICKS
-from raftkv.state.machine import StateMachine
+from raftkv.state.apply.batch import Batch, UnwrappedCommand
+from raftkv.state.apply.table import ROWS
+from raftkv.state.commands import CommandKind
 from raftkv.state.steps import STEP_COST, Steps
 from tests.soak.services.keys import KeyClient
 from tests.soak.services.locks import SHORT_TTL_S
@@ -110,11 +113,11 @@ async def _hold_during_large_command(world: ServiceSimulation, ttl_s: int) -> se
     starts_in_s = draw.choice((0, draw.uniform(0, 0.6), draw.uniform(0.53, 0.58))) * ttl_s
     end = scheduler.now + starts_in_s + 1.2 * ttl_s
     work = [*(each.hold(end - draw.uniform(0, 0.5 * ttl_s)) for each in holders), *(o.neglect(end) for o in others)]
-    apply_command = StateMachine._apply_command
+    delete_row = ROWS[CommandKind.DELETE_RANGE]
 
-    def apply_slowly(machine: StateMachine, overlay: Any, kind: int, payload: bytes, *rest: Any) -> Steps[Any]:
-        result = yield from apply_command(machine, overlay, kind, payload, *rest)
-        if payload == LARGE_DELETE.SerializeToString():
+    def apply_slowly(batch: Batch, command: UnwrappedCommand) -> Steps[Any]:
+        result = yield from delete_row.handler(batch, command)
+        if command.payload == LARGE_DELETE.SerializeToString():
             done_at = min(end, scheduler.now + draw.choice((0.2, 1.2, 1.2)) * ttl_s)
             while scheduler.now < done_at:
                 running().stall(STEP_S)
@@ -126,7 +129,7 @@ async def _hold_during_large_command(world: ServiceSimulation, ttl_s: int) -> se
         await holders[0].write("DeleteRange", LARGE_DELETE)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(StateMachine, "_apply_command", apply_slowly)
+        patch.setitem(ROWS, CommandKind.DELETE_RANGE, dataclasses.replace(delete_row, handler=apply_slowly))
         tasks = [running().spawn(each) for each in (*work, delete())]
         while len(world.members) >= 3 and scheduler.now < end:
             await asyncio.sleep(draw.uniform(0.2, 0.4) * ttl_s)

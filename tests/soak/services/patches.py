@@ -16,6 +16,7 @@ from raftkv.server.runtime import runtime
 from raftkv.server.services import background_reads, lock_queue, watch, watch_writer
 from raftkv.server.watch import buffers, history, hub
 from raftkv.state import machine
+from raftkv.state.apply import result_memory, table
 from raftkv.state.index import live_index
 from raftkv.state.reading import ranges
 from raftkv.state.records import prefix_quotas
@@ -47,7 +48,7 @@ LIMITS: tuple[tuple[tuple[ModuleType, ...], str, tuple[float, ...]], ...] = (
     ((background_reads, lock_queue), "LOOP_COST_MAX", (1, 8)),
     ((background_reads,), "UNRESERVED_BYTES_MAX", (50,)),
     ((background_reads,), "FIRST_CHUNK_KEYS", (1,)),
-    ((machine,), "RESULT_BYTES_MAX", (0, 40)),
+    ((result_memory,), "RESULT_BYTES_MAX", (0, 40)),
     ((machine,), "SPILL_CHANGES", (1, 4)),
     ((prefix_quotas,), "STEP_KEYS", (1, 3)),
     ((live_index,), "PAGE_KEYS_MAX", (2, 8)),
@@ -92,7 +93,9 @@ def shrink(patch: pytest.MonkeyPatch, world: ServiceSimulation) -> None:
                 patch.setattr(module, name, value)
     if "slices" in world.features:
         patch.setattr(runtime, "APPLY_STEP_S", 0)
-        patch.setattr(machine, "STEP_COST", draw.choice((1, 6, 12, 20)))
+        step_cost = draw.choice((1, 6, 12, 20))
+        patch.setattr(machine, "STEP_COST", step_cost)
+        patch.setattr(table, "STEP_COST", step_cost)
     patch.setattr(watch, "STREAM_BYTES_MAX", draw.choice((60, 400, 1 << 18)))
     patch.setattr(services, "LOOP_REVISIONS_MAX", draw.choice((1, 4, 64)))
     # Without the cache, a follower that misses a compaction of the log needs a snapshot.

@@ -37,7 +37,9 @@ from raftkv.replica.scrub import OVERDUE_S, Scrub, ScrubReport, ScrubRequest
 from raftkv.server.peers import codec
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.integrity.hashing import HASH_FORMAT, RECENT_HASHES_MAX, RecentHashes
-from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
+from raftkv.state.integrity.soundness import Divergence
+from raftkv.state.machine import StateMachine
+from raftkv.state.records.alarms import REPLICA_DIFFERS
 from raftkv.state.store import MemoryStore
 
 VOTERS = (1, 2, 3)
@@ -287,7 +289,7 @@ def test_one_that_differs_is_told_and_marked_and_the_others_go_on(fake_nodes, od
     for node in VOTERS:
         fake_nodes[node].apply(CommandKind.PUT, put(b"odd" if node == odd else b"same"))
     assert compare(fake_nodes)
-    assert [fake_nodes[node].machine.is_diverged for node in VOTERS] == [node == odd for node in VOTERS]
+    assert [fake_nodes[node].machine.soundness.is_diverged for node in VOTERS] == [node == odd for node in VOTERS]
     assert not fake_nodes[odd].is_leader
     # The repair begins only in a later round, once the alarm is applied and so outlasts a change of leader.
     assert [what for what, _ in fake_nodes[odd].log] == ["wait"]
@@ -295,8 +297,8 @@ def test_one_that_differs_is_told_and_marked_and_the_others_go_on(fake_nodes, od
     assert [what for what, _ in fake_nodes[odd].log] == ["wait", "differ"]
     for node in VOTERS:
         machine = fake_nodes[node].machine
-        assert machine.alarms == {(odd, CORRUPT)}
-        assert not machine.corrupt
+        assert machine.alarms.active == {(odd, CORRUPT)}
+        assert not machine.alarms.is_corrupt
 
 
 def test_equal_replicas_and_a_slow_one_are_left_alone(fake_nodes):
@@ -315,7 +317,7 @@ def test_two_that_disagree_while_the_third_is_down_change_nothing(fake_nodes):
         fake_nodes[node].apply(CommandKind.PUT, put(b"%d" % node))
     assert not compare(fake_nodes)
     assert ("disagree", 1) in fake_nodes[1].log
-    assert not any(fake_nodes[node].machine.is_diverged for node in VOTERS)
+    assert not any(fake_nodes[node].machine.soundness.is_diverged for node in VOTERS)
 
 
 def test_a_verdict_about_a_state_that_was_replaced_since_is_ignored(fake_nodes):
@@ -338,7 +340,7 @@ def test_the_verdict_of_an_older_leader_stops_a_node_but_does_not_cost_it_its_da
     node = fake_nodes[2]
     node.check.receive(1, StateHashVerdict(1, 0, hash=12345))
     assert node.log == [("wait", 0)]
-    assert node.machine.is_diverged is True
+    assert node.machine.soundness.is_diverged is True
     assert node.check.scrub.report().is_unsound is False
 
 
@@ -349,8 +351,7 @@ def test_a_node_that_was_found_wrong_is_not_cleared_by_a_later_verdict(fake_node
     for round_number, sentence in [(55, Sentence.WAIT), (56, later)]:
         node.check.receive(1, StateHashRequest(1, round_number, 0))
         node.check.receive(1, StateHashVerdict(1, 0, hash=12345, round=round_number, sentence=sentence))
-    assert node.machine.is_diverged
-    assert not node.machine.is_suspect
+    assert node.machine.soundness.divergence is Divergence.CONFIRMED
 
 
 def test_a_dispute_is_recorded_until_the_third_voter_decides_it(fake_nodes):
@@ -359,10 +360,10 @@ def test_a_dispute_is_recorded_until_the_third_voter_decides_it(fake_nodes):
     for node in VOTERS:
         fake_nodes[node].apply(CommandKind.PUT, put(b"odd" if node == 2 else b"same"))
     compare(fake_nodes)
-    assert fake_nodes[1].machine.is_disputed
+    assert fake_nodes[1].machine.soundness.is_disputed
     fake_nodes["up"] = VOTERS
     compare(fake_nodes)
-    assert not fake_nodes[1].machine.is_disputed
+    assert not fake_nodes[1].machine.soundness.is_disputed
 
 
 def test_scrubs_that_do_not_finish_are_requested_again_after_doubling_gaps(fake_nodes):
@@ -419,7 +420,7 @@ def test_a_repaired_replica_is_taken_in_again_and_then_its_alarm_ends(fake_nodes
     assert not compare(fake_nodes), "it is not promoted yet"
     fake_nodes.update(voters=VOTERS, joining=(), voters_on_record=VOTERS)
     assert compare(fake_nodes)
-    assert all(not fake_nodes[node].machine.alarms for node in VOTERS)
+    assert all(not fake_nodes[node].machine.alarms.active for node in VOTERS)
 
 
 def test_the_alarm_of_a_learner_ends_when_its_state_is_correct(fake_nodes):
@@ -427,14 +428,14 @@ def test_the_alarm_of_a_learner_ends_when_its_state_is_correct(fake_nodes):
     for node in VOTERS:
         fake_nodes[node].apply(CommandKind.PUT, put(b"odd" if node == 3 else b"same"))
     (alarm,) = compare(fake_nodes)
-    assert fake_nodes[1].machine.alarms == {(3, CORRUPT)}
+    assert fake_nodes[1].machine.alarms.active == {(3, CORRUPT)}
     assert not compare(fake_nodes), "it still differs"
     # An operator has emptied the learner's directory, and it applies the log again.
     fake_nodes[3].machine = StateMachine(MemoryStore())
     fake_nodes[3].apply(CommandKind.PUT, put(b"same"))
     fake_nodes[3].apply(CommandKind.ALARM, alarm)
     assert compare(fake_nodes)
-    assert not fake_nodes[1].machine.alarms
+    assert not fake_nodes[1].machine.alarms.active
 
 
 def test_the_alarm_of_a_removed_member_ends(fake_nodes):
@@ -443,7 +444,7 @@ def test_the_alarm_of_a_removed_member_ends(fake_nodes):
     assert not compare(fake_nodes), "it is only down"
     fake_nodes.update(members=(1, 2), voters=(1, 2), voters_on_record=(1, 2))
     assert compare(fake_nodes)
-    assert not fake_nodes[1].machine.alarms
+    assert not fake_nodes[1].machine.alarms.active
 
 
 def test_a_round_waits_for_a_silent_member_but_not_forever(fake_nodes):
@@ -467,8 +468,8 @@ def test_damage_that_a_read_finds_does_not_wait_for_the_next_round(fake_nodes, d
         fake_nodes[node].apply(CommandKind.PUT, put(b"same"))
     assert not compare(fake_nodes)
     fake_nodes[1].check.work()
-    fake_nodes[damaged].machine.damage = "a block cannot be read"
+    fake_nodes[damaged].machine.soundness.note_damage("a block cannot be read")
     # No time passes, so only the report of the damage can start a round.
     for node in VOTERS * 3:
         fake_nodes[node].check.work()
-    assert [node for node in VOTERS if fake_nodes[node].machine.is_diverged] == [damaged]
+    assert [node for node in VOTERS if fake_nodes[node].machine.soundness.is_diverged] == [damaged]

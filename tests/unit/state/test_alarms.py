@@ -20,7 +20,8 @@ from raftkv._pb.kv_pb2 import (
 )
 from raftkv._pb.maintenance_pb2 import CORRUPT, NONE, NOSPACE, AlarmRequest, AlarmType
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
+from raftkv.state.machine import StateMachine
+from raftkv.state.records.alarms import REPLICA_DIFFERS
 from raftkv.state.results import Done, PutDone, Refusal, RefusalCode, Result
 from raftkv.state.store import MemoryStore
 
@@ -85,7 +86,7 @@ def test_alarms_survive_a_restart_and_count_in_the_hash() -> None:
     other = StateMachine(MemoryStore())
     run(machine, alarm(AlarmRequest.ACTIVATE, 7, NOSPACE), alarm(AlarmRequest.ACTIVATE, 9, CORRUPT))
     run(other, alarm(AlarmRequest.ACTIVATE, 7, NOSPACE), alarm(AlarmRequest.ACTIVATE, 9, NOSPACE))
-    assert StateMachine(store).alarms == machine.alarms == {(7, NOSPACE), (9, CORRUPT)}
+    assert StateMachine(store).alarms.active == machine.alarms.active == {(7, NOSPACE), (9, CORRUPT)}
     assert machine.rolling_hash != other.rolling_hash
     assert list(machine.dump()) != list(other.dump())
 
@@ -108,8 +109,8 @@ def test_deactivating_an_alarm_ends_all_that_match(
     on = AlarmRequest.ACTIVATE
     run(machine, alarm(on, 7, NOSPACE), alarm(on, 7, CORRUPT), alarm(on, 9, NOSPACE))
     run(machine, alarm(AlarmRequest.DEACTIVATE, member, kind))
-    assert machine.alarms == left
-    assert StateMachine(machine.store).alarms == left
+    assert machine.alarms.active == left
+    assert StateMachine(machine.store).alarms.active == left
 
 
 def test_an_unknown_alarm_or_action_is_refused() -> None:
@@ -121,7 +122,7 @@ def test_an_unknown_alarm_or_action_is_refused() -> None:
         (CommandKind.ALARM, AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=9)),  # type: ignore[arg-type]
     )
     assert {code(result) for result in results} == {RefusalCode.MALFORMED}
-    assert machine.alarms == frozenset()
+    assert machine.alarms.active == frozenset()
 
 
 def test_only_an_operators_alarm_corrupt_stops_all_replicas() -> None:
@@ -134,15 +135,15 @@ def test_only_an_operators_alarm_corrupt_stops_all_replicas() -> None:
     replica_differs = alarm(REPLICA_DIFFERS, 7, CORRUPT)  # type: ignore[arg-type]
     _, put = run(machine, replica_differs, PUT)
     assert isinstance(put, PutDone)
-    assert machine.alarms == {(7, CORRUPT)}
-    assert StateMachine(store).diverged_members == {7}
+    assert machine.alarms.active == {(7, CORRUPT)}
+    assert StateMachine(store).alarms.diverged_members == {7}
     # Another alarm still has its effect.
     _, full = run(machine, alarm(AlarmRequest.ACTIVATE, 9, NOSPACE), PUT)
     assert code(full) is RefusalCode.NO_SPACE
     # A later report of a diverged replica does not weaken the operator's alarm.
     _, _, refused = run(machine, alarm(AlarmRequest.ACTIVATE, 7, CORRUPT), replica_differs, PUT)
     assert code(refused) is RefusalCode.CORRUPT
-    assert StateMachine(store).corrupt
+    assert StateMachine(store).alarms.is_corrupt
     run(machine, alarm(AlarmRequest.DEACTIVATE, 0, NONE))
-    assert not machine.alarms
-    assert not StateMachine(store).diverged_members
+    assert not machine.alarms.active
+    assert not StateMachine(store).alarms.diverged_members

@@ -20,8 +20,10 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, MemberAttributes, SessionExpire, SessionOpen
+from raftkv.state.apply.table import ROWS
 from raftkv.state.commands import CommandKind, Group, encode_as_user, encode_session_call
-from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
+from raftkv.state.machine import StateMachine
+from raftkv.state.records.alarms import REPLICA_DIFFERS
 from raftkv.state.records.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.results import Refusal
 from tests.unit.state.driver import KINDS, AsUser, Driver, op
@@ -214,6 +216,10 @@ def transcript(name):
         alarms_by_results.setdefault(results, []).append(alarm)
     lines = [f"  {', '.join(alarms)}: {results}" for results, alarms in alarms_by_results.items()]
     return "\n".join([name, *lines, f"  digest {digest.hexdigest()[:16]}"])
+
+
+def test_every_kind_of_command_has_a_row():
+    assert set(ROWS) == set(CommandKind)
 
 
 def test_every_kind_of_command_has_a_sample():

@@ -201,10 +201,10 @@ def repeated_calls_are_done_again(patch: pytest.MonkeyPatch) -> None:
     """The session executes a retry although it has stored the answer of that call."""
     original = Sessions.check_call
 
-    def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
+    def check_call(self: Sessions, overlay: Any, session: int, seq: int, *others: Any) -> Any:
         if session in self.ttls and seq in self._answers_of(overlay, session).items:
             return None
-        return original(self, overlay, session, seq, first_incomplete, kind)
+        return original(self, overlay, session, seq, *others)
 
     patch.setattr(Sessions, "check_call", check_call)
 
@@ -218,11 +218,11 @@ def an_ended_session_goes_on(patch: pytest.MonkeyPatch) -> None:
     """A call of an expired session opens that session again."""
     original = Sessions.check_call
 
-    def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
+    def check_call(self: Sessions, overlay: Any, session: int, seq: int, *others: Any) -> Any:
         if session not in self.ttls:
             self.ttls[session] = 10_000
             self._answers[session] = SessionAnswers(session)
-        return original(self, overlay, session, seq, first_incomplete, kind)
+        return original(self, overlay, session, seq, *others)
 
     patch.setattr(Sessions, "check_call", check_call)
 

@@ -25,7 +25,7 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import SessionOpen
-from raftkv.state import machine as machines
+from raftkv.state.apply import executor
 from raftkv.state.commands import Command, CommandFields, CommandKind, Group, encode_session_call
 from raftkv.state.machine import StateMachine
 from raftkv.state.records import sessions
@@ -154,7 +154,7 @@ def apply(machine: StateMachine, entries: list[Any], *, plain: bool) -> list[Any
     """Apply entries with the fast path if `plain` is true, and otherwise without it."""
     if plain:
         return machine.apply_many(entries)
-    with patch.object(machines, "apply_plain_puts", in_general):
+    with patch.object(executor, "apply_plain_puts", in_general):
         return machine.apply_many(entries)
 
 
@@ -269,8 +269,8 @@ def left(monkeypatch: pytest.MonkeyPatch) -> list[CommandFields]:
             commands_left.append(found)
         return found
 
-    monkeypatch.setattr(machines, "apply_plain_puts", spy)
-    monkeypatch.setattr(machines, "is_put", lambda each: plain_puts.is_put(each) or commands_left.append(each))
+    monkeypatch.setattr(executor, "apply_plain_puts", spy)
+    monkeypatch.setattr(executor, "is_put", lambda each: plain_puts.is_put(each) or commands_left.append(each))
     return commands_left
 
 

@@ -189,9 +189,9 @@ def test_members_are_the_new_clusters_and_alarms_stay() -> None:
     assert list(new.store.iterate(MEMBER_PREFIX, MEMBER_END)) == []
     assert new.machine.conf == b""
     assert new.store.get(CONF_KEY) is None
-    assert new.machine.alarms == {(7, NOSPACE)}
+    assert new.machine.alarms.active == {(7, NOSPACE)}
     new.call(AlarmRequest(action=AlarmRequest.DEACTIVATE))
-    assert new.machine.alarms == frozenset()
+    assert new.machine.alarms.active == frozenset()
 
 
 def test_the_history_is_taken_out_by_the_sweep() -> None:

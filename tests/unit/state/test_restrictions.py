@@ -19,7 +19,7 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest, Guard, PutRequest, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseExpire, SessionExpire, SessionOpen
-from raftkv.state import machine as machines
+from raftkv.state.apply import executor
 from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster, read_state_header
 from raftkv.state.layout.keys import RESTRICTED_FORMAT, STATE_FORMAT
 from raftkv.state.machine import StateMachine
@@ -267,7 +267,7 @@ def test_replicas_agree_however_they_apply(kv: Driver, seed: int, monkeypatch: p
     store = MemoryStore()
     results = at_once.apply_many(kv.entries)
     # The fast path returns the first command that it leaves to the general path. This replacement leaves them all.
-    with patch.object(machines, "apply_plain_puts", lambda commands, *_: next(commands, None)):
+    with patch.object(executor, "apply_plain_puts", lambda commands, *_: next(commands, None)):
         assert [StateMachine(store).apply(*entry) for entry in kv.entries] == results
     assert list(kv.machine.dump()) == list(at_once.dump()) == list(StateMachine(store).dump())
 

@@ -33,6 +33,7 @@ from raftkv._pb.kv_pb2 import (
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, NONE, NOSPACE, AlarmRequest, AlarmType
 from raftkv._pb.state_pb2 import LeaseExpire, SessionExpire, SessionOpen, SessionOpened
+from raftkv.state.apply.table import SESSION_COMMANDS
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.layout.keys import (
@@ -403,7 +404,7 @@ def test_too_many_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
     assert opened(kv) not in ids
 
 
-@pytest.mark.parametrize("kind", [*(set(CommandKind) - sessions.SESSION_COMMANDS), 0, 7, 255])
+@pytest.mark.parametrize("kind", [*(set(CommandKind) - SESSION_COMMANDS), 0, 7, 255])
 def test_a_command_that_no_session_allows_is_refused(kind: int) -> None:
     kv = Driver()
     session = opened(kv)

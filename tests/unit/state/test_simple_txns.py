@@ -1,6 +1,6 @@
 """The fast path for simple transactions equals the general path to the byte, and does handle the common ones.
 
-A *simple* transaction compares and writes a few single keys. `_apply_simple_txn` is the fast path, and returns None to
+A *simple* transaction compares and writes a few single keys. `simple_txns.apply` is the fast path, and returns None to
 leave a transaction to the general path, `txn.apply_txn`. `nearly_simple` generates a transaction that is simple or
 differs from one in a detail.
 
@@ -28,7 +28,7 @@ from raftkv.state.records import prefix_quotas, sessions
 from raftkv.state.records.auth import NODE_IDENTITY
 from raftkv.state.results import Refusal, RefusalCode
 from raftkv.state.store import MemoryStore
-from raftkv.state.transactions import txn
+from raftkv.state.transactions import simple_txns, txn
 from tests.unit.state.driver import AsUser, Driver, SessionCall, command, op
 from tests.unit.state.ops import Chooser, Ops
 from tests.unit.state.random_txns import DIRECTORY, LEASE, nearly_simple, restricted, restricted_command
@@ -38,7 +38,7 @@ from tests.unit.state.rights import log_in
 def random_command(choose: Chooser, machine: StateMachine) -> CommandFields:
     """Return mostly a nearly simple transaction, which may be a call of a session or be cut off."""
     if choose.chance(2):
-        action = AlarmRequest.ACTIVATE if not machine.alarms else AlarmRequest.DEACTIVATE
+        action = AlarmRequest.ACTIVATE if not machine.alarms.active else AlarmRequest.DEACTIVATE
         quota = (
             QuotaDeleteRequest(prefix=b"d/") if machine.quotas.prefixes else QuotaSetRequest(prefix=b"d/", max_keys=1)
         )
@@ -84,7 +84,7 @@ def test_the_same_as_the_general_path(seed: int, monkeypatch: pytest.MonkeyPatch
     commands = (command(SessionOpen()), command(SessionOpen()), command(LeaseGrantRequest(ID=LEASE, TTL=9)))
     for index in range(1, 40):
         results = fast.apply(index, 1, [Group(1, 1, commands)])
-        with patch.object(general, "_apply_simple_txn", return_value=None):
+        with patch.object(simple_txns, "apply", return_value=None):
             assert results == general.apply(index, 1, [Group(1, 1, commands)])
         assert observe(fast) == observe(general)
         commands = tuple(random_command(choose, fast) for _ in range(choose.number(1, 6)))
@@ -101,11 +101,11 @@ def test_the_same_as_the_general_path_with_users_and_quotas(monkeypatch: pytest.
         general = restricted().machine
         fast = kv.machine
         fast.spill_changes = general.spill_changes = choose.pick((1, 1000))
-        monkeypatch.setattr(general, "_apply_simple_txn", lambda *_: None)
         for index in range(fast.applied_index + 1, fast.applied_index + 40):
             groups = [Group(1, 1, tuple(restricted_command(choose, kv) for _ in range(choose.number(1, 6))))]
             results = fast.apply(index, 1, groups)
-            assert results == general.apply(index, 1, groups), seed
+            with patch.object(simple_txns, "apply", return_value=None):
+                assert results == general.apply(index, 1, groups), seed
             assert observe(fast) == observe(general), seed
             seen.update(result.code for result in results[0] if isinstance(result, Refusal))
     # The random commands have met each kind of refusal that users and quotas can cause.

@@ -24,7 +24,7 @@ from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequ
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, SessionOpen
-from raftkv.state import machine as machines
+from raftkv.state.apply import result_memory
 from raftkv.state.commands import CommandKind
 from raftkv.state.index.past import Pasts
 from raftkv.state.layout.keys import STATE_KEY
@@ -101,7 +101,7 @@ def test_pauses_spills_lazy_responses_and_crashes_change_nothing(seed: int, monk
         with monkeypatch.context() as patch:
             # The first result uses up the batch's room, so the others become lazy responses.
             if index % 2:
-                patch.setattr(machines, "RESULT_BYTES_MAX", 1)
+                patch.setattr(result_memory, "RESULT_BYTES_MAX", 1)
             assert apply_in_steps(stepped, whole.entries[-1:], check_pause) == expected
         bystander.apply_many(whole.entries[-1:])
         assert content(stepped.store) == content(bystander.store) == content(whole.store)
@@ -225,7 +225,7 @@ def test_many_large_results_of_one_entry_do_not_stay_in_memory(monkeypatch: pyte
 
     The other 21 results are lazy. When all calls are retried in one entry, those 21 stored answers are withheld.
     """
-    monkeypatch.setattr(machines, "RESULT_BYTES_MAX", 930_000)
+    monkeypatch.setattr(result_memory, "RESULT_BYTES_MAX", 930_000)
     kv = filled(1, bytes(50_000))
     sessions = [kv.call(SessionOpen()).session for _ in range(40)]
     calls = [in_session(each, 1, TxnRequest(success=[op(RangeRequest(**K))])) for each in sessions]
@@ -399,7 +399,7 @@ def test_operations_that_find_nothing_pause_too(operation) -> None:
 
 def test_results_outside_of_sessions_are_complete_while_the_batch_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each result has 10,000 bytes, so the third uses up the room of 25,000 bytes, and the last two are lazy."""
-    monkeypatch.setattr(machines, "RESULT_BYTES_MAX", 25_000)
+    monkeypatch.setattr(result_memory, "RESULT_BYTES_MAX", 25_000)
     kv = Driver()
     kv.put(b"k", bytes(10_000))
     read = TxnRequest(success=[op(RangeRequest(key=b"k")), op(PutRequest(key=b"other"))])

@@ -28,6 +28,7 @@ from raftkv.rpc.call import CallStatus
 from raftkv.rpc.dialing import dial
 from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.services.go_clients import GOAWAY_DELAY_S, GOAWAYS_PER_S, NOT_SENT
+from raftkv.state.integrity.soundness import Divergence
 from tests.support.waiting import eventually
 from tests.unit.server.served import failure, serve_three, stub, trailers
 
@@ -53,7 +54,7 @@ def slow_disk(served, seconds):
 
 async def diverge(served):
     """Mark the node's state as different from the cluster's, and wait until the node has noticed."""
-    served.node.machine.is_diverged = served.node.machine.is_suspect = True
+    served.node.machine.soundness.set_divergence(Divergence.SUSPECTED)
     # The leader's next comparison of hashes would otherwise clear the mark.
     served.parts._corruption_check.receive = lambda *_: None
     await eventually(lambda: served.node.not_serving_reasons)
@@ -266,7 +267,7 @@ async def test_refused_go_clients_are_sent_away_at_a_bounded_rate_while_the_node
     await asyncio.sleep(GOAWAY_DELAY_S + 0.5)
     assert gone() == pytest.approx(GOAWAYS_PER_S / 2, abs=5)
     # A node that has recovered sends none of the remaining GOAWAYs.
-    sick.node.machine.is_diverged = sick.node.machine.is_suspect = False
+    sick.node.machine.soundness.set_divergence(Divergence.NONE)
     await asyncio.sleep(5)
     assert gone() < len(crowd)
     assert not other.closed_to_new_calls.is_set()

@@ -19,7 +19,7 @@ from raftkv.replica.admission.standing import NOT_ON_RECORD
 from raftkv.server.errors import NotReplaceable
 from raftkv.server.members.changes import MemberChanges
 from raftkv.state.commands import CommandKind
-from raftkv.state.machine import REPLICA_DIFFERS
+from raftkv.state.records.alarms import REPLICA_DIFFERS
 from raftkv.storage.set_aside import LOST_WRITES, OTHER_HISTORY
 
 # For each cause of setting data aside, these are the facts that the node saves.

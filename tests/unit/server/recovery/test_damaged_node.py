@@ -71,7 +71,7 @@ def test_only_its_own_cluster_counts(virtual, changes, reason):
 def test_a_member_that_is_damaged_itself_does_not_count(virtual):
     members = virtual.run(virtual.start(3))
     for member in members[:2]:
-        member.node.api.machine.damage = "a record is unreadable"
+        member.node.api.machine.soundness.note_damage("a record is unreadable")
     with pytest.raises(DataKept, match="its own data is damaged"):
         virtual.run(ask(members[2]))
 

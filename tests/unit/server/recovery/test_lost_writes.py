@@ -85,8 +85,8 @@ def test_the_alarm_keeps_each_loss_until_it_is_cleared_and_is_not_raised_twice()
     def listed() -> list[str]:
         """Return the directories that the alarm lists after a restart."""
         machine = StateMachine(kv.store)
-        assert bool(machine.alarms) == bool(machine.lost_writes(7))
-        return [loss.directory for loss in machine.lost_writes(7)]
+        assert bool(machine.alarms.active) == bool(machine.alarms.lost_writes(7))
+        return [loss.directory for loss in machine.alarms.lost_writes(7)]
 
     for directory in ("/d/one", "/d/two", "/d/one"):
         report(directory)

@@ -92,7 +92,7 @@ async def test_alarms_are_armed_listed_and_disarmed(served: Served) -> None:
     # A request without a member and a type disarms all alarms.
     gone = await ask(pb.AlarmRequest(action=off))
     assert len(gone.alarms) == 2
-    assert not served.node.machine.alarms
+    assert not served.node.machine.alarms.active
     await served.kv.Put(kv_pb2.PutRequest(key=b"k"))
 
 
@@ -118,7 +118,7 @@ async def test_an_alarm_may_name_any_member(served: Served) -> None:
     for member in (0, 5, 6, 5):
         armed = await ask(pb.AlarmRequest(action=on, memberID=member, alarm=pb.NOSPACE))
         assert list(armed.alarms) == [pb.AlarmMember(memberID=member, alarm=pb.NOSPACE)]
-    assert served.node.machine.alarms == {(0, pb.NOSPACE), (5, pb.NOSPACE), (6, pb.NOSPACE)}
+    assert served.node.machine.alarms.active == {(0, pb.NOSPACE), (5, pb.NOSPACE), (6, pb.NOSPACE)}
     error = await failure(served.kv.Put(kv_pb2.PutRequest(key=b"k")))
     assert error.details() == "etcdserver: mvcc: database space exceeded"
     # Only the first deactivation finds the alarm, and returns it.

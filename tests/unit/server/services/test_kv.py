@@ -776,7 +776,7 @@ async def test_a_full_store_refuses_puts_until_its_alarm_is_disarmed() -> None:
         assert refused.code() is Code.RESOURCE_EXHAUSTED
         assert refused.details() == "etcdserver: mvcc: database space exceeded"
         assert trailers(refused)["raftkv-error"] == "NO_SPACE"
-        assert served.node.machine.alarms == {(served.node.node_id, NOSPACE)}
+        assert served.node.machine.alarms.active == {(served.node.node_id, NOSPACE)}
         put = pb.TxnRequest(success=[op(put=pb.PutRequest(key=b"t"))])
         assert (await failure(served.kv.Txn(put))).details() == "etcdserver: mvcc: database space exceeded"
         # Deletions, reads and compactions are still allowed.
@@ -799,7 +799,7 @@ async def test_a_write_counts_for_the_quota_at_once() -> None:
         done = [answer for answer in answers if isinstance(answer, pb.PutResponse)]
         assert len(done) == 6, "2 MiB have room for six of them, and all that fit are taken"
         assert node.machine.size.bytes < 2 << 20
-        assert node.machine.alarms == {(node.node_id, NOSPACE)}
+        assert node.machine.alarms.active == {(node.node_id, NOSPACE)}
 
 
 async def test_writes_wait_until_old_revisions_are_compacted() -> None:
@@ -814,10 +814,10 @@ async def test_writes_wait_until_old_revisions_are_compacted() -> None:
         # The put has asked for room once. The calls with a second argument are the leader's own early compactions.
         assert len([each for each in attempts if len(each) == 1]) == 1
         assert machine.compact_revision > 0
-        assert not machine.alarms
+        assert not machine.alarms.active
         await served.propose(CommandKind.PUT, *[put] * 20)
         await asyncio.gather(*[served.kv.Put(pb.PutRequest(key=b"%d" % each)) for each in range(50)])
-        assert not machine.alarms
+        assert not machine.alarms.active
 
 
 async def test_a_node_with_a_nearly_full_disk_refuses_writes(served: Served) -> None:

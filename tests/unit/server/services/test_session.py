@@ -580,7 +580,7 @@ async def test_the_quota_refuses_writes_and_says_so(served: Served, talk: Talk) 
     answers = await talk.receive(2)
     assert answers[1].error.reason == "NO_SPACE"
     assert answers[2].payload
-    assert served.node.machine.alarms
+    assert served.node.machine.alarms.active
 
 
 @pytest.mark.parametrize("served", [{"quota_backend_bytes": 1 << 20}], indirect=True)
@@ -594,7 +594,7 @@ async def test_without_space_a_repeated_call_still_gets_the_answer_of_an_earlier
     served.node.machine.size.bytes = 2 << 20
     assert (await talk.ask(put(2, seq=1, perhaps_done=True, **numbers))).payload == first.payload
     assert (await talk.ask(put(3, seq=2, **numbers))).error.reason == "NO_SPACE"
-    assert served.node.machine.alarms
+    assert served.node.machine.alarms.active
     assert (await talk.ask(put(4, seq=1, perhaps_done=True, **numbers))).payload == first.payload
     refused = (await talk.ask(put(5, seq=3, perhaps_done=True, **numbers))).error
     assert refused.reason == "NO_SPACE"

@@ -62,9 +62,8 @@ class FakeBackupHost:
         self.state = StateStore.open(directory / "state-1", create=True)
         self.state.write(self.content, ())
         self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=self.state.view)
-        self.machine.is_unsound = False
-        self.machine.alarms = ()
-        self.machine.nospace_changes = {}
+        self.machine.soundness = driver.machine.soundness
+        self.machine.alarms = driver.machine.alarms
         self.free_bytes = DISK_BYTES
         self.tasks = []
         self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))

@@ -127,5 +127,5 @@ async def test_a_state_that_contradicts_itself_is_not_sent(leader, free_bytes):
     leader.state.write([(b"cgone", leader.state.get(b"ck"))], ())
     leader.free_bytes = free_bytes
     assert not await leader.send(verified)
-    assert "come back" in leader.machine.damage
+    assert "come back" in leader.machine.soundness.damage
     assert leader.files() == []
