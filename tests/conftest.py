@@ -32,6 +32,7 @@ import pytest
 
 from raftkv.rpc import grpc_library
 from tests.support.forks import Forks
+from tests.support.lifecycle import reporting_unexpected_events
 from tests.support.patience import starting_nodes
 from tests.support.shared_clusters import IDLE_S, SharedClusters
 from tests.support.stalls import Stalls
@@ -48,6 +49,7 @@ LEVELS = {
     "full": "of .ci/run --full (other servers and clients, browsers, benchmarks, mutants, long runs, examples)",
 }
 LEFT_OUT = pytest.StashKey[dict[str, int]]()
+UNEXPECTED_EVENTS = pytest.StashKey[list[str]]()
 _TOOLS_FILE = Path(sys.prefix, "left-out.txt")
 MISSING_TOOLS = _TOOLS_FILE.read_text().split() if _TOOLS_FILE.exists() else []
 
@@ -109,8 +111,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Make the node processes of a test tolerate pauses of a busy machine, unless it has the mark `failover`."""
-    with starting_nodes(patient=not item.get_closest_marker("failover")):
+    """Make the node processes of a test tolerate pauses of a busy machine, unless it has the mark `failover`.
+
+    Also collect the unexpected events of its clients for `pytest_runtest_teardown`.
+    """
+    events = item.stash[UNEXPECTED_EVENTS] = []
+    with starting_nodes(patient=not item.get_closest_marker("failover")), reporting_unexpected_events(events.append):
         return (yield)
 
 
@@ -130,6 +136,14 @@ def _idle_clusters_stop(_shared_clusters: SharedClusters) -> Iterator[None]:
     """
     yield
     _shared_clusters.end_test()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+    """Fail a test during which a client in this process has met an event that its lifecycle does not expect."""
+    yield
+    events = item.stash[UNEXPECTED_EVENTS]
+    assert not events, events
 
 
 @pytest.fixture

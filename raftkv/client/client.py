@@ -503,7 +503,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
     async def __aenter__(self) -> Self:
         self._context.pool.ensure_open()
         if self._root is None:
-            self._context.pool.shutdown.is_client_in_block = True
+            self._context.pool.shutdown.enter_client_block()
         return self
 
     async def __aexit__(
@@ -530,9 +530,11 @@ def one_call(client: AsyncClient) -> AbstractContextManager[None]:
     return client._context.pool.grace.one_call()
 
 
-def is_shutting_down(client: AsyncClient) -> bool:
-    """Return whether the program has recently cancelled all asyncio tasks, including those of `client`."""
-    return client._context.pool.shutdown.is_under_way()
+def notice_shutdown(client: AsyncClient) -> bool:
+    """Begin the shutdown of `client` if the program has just cancelled all tasks. Return whether one is under way."""
+    shutdown = client._context.pool.shutdown
+    shutdown.begin_if_cancelled()
+    return shutdown.is_under_way
 
 
 def settings_from_url(url: str) -> dict[str, Any]:

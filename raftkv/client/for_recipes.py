@@ -13,7 +13,7 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.callbacks import call_logged
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import retry_delay_s
-from raftkv.client.client import is_closing, is_shutting_down, known_outage, one_call
+from raftkv.client.client import is_closing, known_outage, notice_shutdown, one_call
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.connections.grace import Role, requests_as
@@ -68,7 +68,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "expiry",
     "is_closing",
     "is_known_lost",
-    "is_shutting_down",
+    "notice_shutdown",
     "keep_while_blocked",
     "lock_queue",
     # Helpers that enforce the caller's `deadline` block.

@@ -397,7 +397,7 @@ def a_revocation_is_not_repeated(patch: pytest.MonkeyPatch) -> None:
 
 def a_closing_client_revokes_nothing(patch: pytest.MonkeyPatch) -> None:
     """A client that closes leaves its leases to expire."""
-    patch.setattr(LeaseKeepAlive, "_revoke_all", lambda self: None)
+    patch.setattr(LeaseKeepAlive, "on_close_started", lambda self: None)
 
 
 # Each mutant, and the rules of which one must fail.

@@ -77,7 +77,8 @@ class NodeCall:
         with requests_as(Role.FOLLOW_UP):
             self._context.pool.grace.begin(self)
         try:
-            await self._context.pool.shutdown.add_stream(self)
+            self._context.pool.shutdown.add_stream(self)
+            await self._context.pool.shutdown.wait_until_started()
             while True:
                 with Attempt(self._context.pool, self.endpoint) as attempt:
                     start = self.endpoint.server_stream(method)
@@ -95,7 +96,8 @@ class NodeCall:
                         call.cancel()
         finally:
             self._context.pool.grace.end(self)
-            await self._context.pool.shutdown.remove_stream(self)
+            self._context.pool.shutdown.remove_stream(self)
+            await self._context.pool.shutdown.settle()
 
     async def _next_response(self, responses: AsyncIterator[ResponseT]) -> ResponseT | None:
         with self.endpoint.failing_if_closed():

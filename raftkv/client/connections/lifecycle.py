@@ -18,6 +18,9 @@ Two more arrows are taken only if an exception, such as KeyboardInterrupt, has c
 
     UNSTARTED --CANCEL--> HELD             CANCELLED --TICK--> RESTARTED
 
+`IGNORED_EVENTS` lists the events that may occur in a phase without changing it. Any other event is a bug in raftkv. It
+leaves the phase unchanged too, so that the user's program goes on, but it is reported, and that fails raftkv's tests.
+
 `Access` says whether the client accepts calls:
 
     OPEN --a background task fails--> FAILED
@@ -35,7 +38,7 @@ Invariants: no pool becomes OPEN again, and no tasks start after END.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 
@@ -119,6 +122,21 @@ _TRANSITIONS: Final[Mapping[tuple[Phase, Event], Phase]] = {
     (Phase.CANCELLED, Event.TICK): Phase.RESTARTED,
 }
 
+IGNORED_EVENTS: Final[Mapping[Phase, frozenset[Event]]] = {
+    Phase.UNSTARTED: frozenset(),
+    Phase.RUNNING: frozenset(),
+    # If an exception has cut short the beginning of a shutdown, the same cancellation is noticed again.
+    Phase.CANCELLED: frozenset({Event.CANCEL}),
+    Phase.HELD: frozenset({Event.CANCEL}),
+    # The timer runs throughout a shutdown.
+    Phase.STOPPED: frozenset({Event.TICK}),
+    Phase.RESTARTED: frozenset({Event.TICK}),
+    # Several tasks may fail, and the program may close a pool that has failed.
+    Phase.ENDED: frozenset({Event.END}),
+    # In addition, the timer outlives the pool, and the program may cancel the pool's last task before that has ended.
+    Phase.ENDED_IN_SHUTDOWN: frozenset({Event.END, Event.TICK, Event.CANCEL}),
+}
+
 # This tuple is built once, because Python 3.11 looks up enum members slowly, and `is_closed` is read on every release
 # of a lock.
 _CLOSED_STATES: Final = (Access.CLOSED, Access.GIVEN_UP)
@@ -139,9 +157,10 @@ class Lifecycle:
         give_up_reason: why the client has closed itself, if `access` is GIVEN_UP.
     """
 
-    __slots__ = ("access", "failure", "give_up_reason", "phase")
+    __slots__ = ("_on_unexpected", "access", "failure", "give_up_reason", "phase")
 
-    def __init__(self) -> None:
+    def __init__(self, on_unexpected: Callable[[Phase, Event], None]) -> None:
+        self._on_unexpected = on_unexpected
         self.phase = Phase.UNSTARTED
         self.access = Access.OPEN
         self.failure: Exception | None = None
@@ -153,8 +172,11 @@ class Lifecycle:
         return self.access in _CLOSED_STATES
 
     def advance(self, event: Event) -> None:
-        """Move to the phase that follows `event`."""
-        self.phase = next_phase(self.phase, event)
+        """Move to the phase that follows `event`. Call `on_unexpected` if the phase neither handles nor ignores it."""
+        phase = self.phase
+        self.phase = next_phase(phase, event)
+        if self.phase is phase and event not in IGNORED_EVENTS[phase]:
+            self._on_unexpected(phase, event)
 
     def fail(self, failure: Exception) -> None:
         """Record a background task's failure. If `access` is OPEN, set it to FAILED, which rejects calls."""

@@ -13,6 +13,7 @@ changes the `Access`, which says whether calls are accepted:
     OPEN or FAILED --`give_up`--> GIVEN_UP
 
 While the pool is still OPEN, its `grace` may already reject the program's new calls, as the first step of `close`.
+The module `participants` lists the later steps.
 
 What the client knows about the cluster is in the pool's `view`, which the `monitor` keeps up to date.
 
@@ -42,7 +43,7 @@ from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.grace import Grace
 from raftkv.client.connections.host_checks import check_asyncio, check_grpcio
-from raftkv.client.connections.lifecycle import Access, Lifecycle
+from raftkv.client.connections.lifecycle import Access, Event, Lifecycle, Phase
 from raftkv.client.connections.local_cluster import report_other_server
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
@@ -50,6 +51,7 @@ from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.outages import Outages
 from raftkv.client.connections.overflow import Overflow
 from raftkv.client.connections.pacing import Budget
+from raftkv.client.connections.participants import Participants
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.shutdown import Shutdown
@@ -137,7 +139,7 @@ class Pool:
         # The event loop is None until the first call opens the pool.
         self.loop: asyncio.AbstractEventLoop | None = None
         self.state = ConnectionState.LOST
-        self._lifecycle: Final = Lifecycle()
+        self._lifecycle: Final = Lifecycle(_log_unexpected_event)
         self.counters: Final = Counters()
         self.grace: Final = Grace()
         self._authenticate: Final = authenticate
@@ -148,18 +150,16 @@ class Pool:
         # The ID of the process that opened the pool, or 0 if the pool is not open yet.
         self._pid = 0
         self._shared: dict[object, Any] = {}
-        # `close` runs these callbacks first, while calls are still possible.
-        self.close_start_callbacks: list[Callable[[], None]] = []
-        # `close` awaits these callbacks once new calls are rejected, and before it cancels the background tasks.
-        self.disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
+        self.participants: Final = Participants()
         # These callbacks run whenever the client's view of the cluster (`view`) changes.
         self.change_callbacks: list[Callable[[], None]] = []
-        self.shutdown: Shutdown = Shutdown(self, self._lifecycle)
+        self.shutdown: Shutdown = Shutdown(self, self._lifecycle, self.participants)
         self.tasks: Tasks = Tasks(
             self._lifecycle,
             on_failure=self._on_task_failed,
             on_interrupted=self.shutdown.begin,
             on_change=self.shutdown.review,
+            on_closed=self.participants.on_closed,
         )
         # One future for each call that waits for a connection or a leader.
         self._waiters: list[asyncio.Future[None]] = []
@@ -322,8 +322,7 @@ class Pool:
 
     def begin_close(self) -> None:
         """Start releasing the client's locks and leases in the background, and reject new ones."""
-        for callback in self.close_start_callbacks:
-            callback()
+        self.participants.on_close_started()
 
     def give_up(self, reason: str) -> None:
         """Close without waiting, because the program is ending. Later calls raise Closed with `reason`."""
@@ -375,7 +374,7 @@ class Pool:
                 # again when the grant is answered.
                 await asyncio.wait(self.tasks.awaited_by_close, timeout=left_s)
         finally:
-            self.shutdown.is_client_in_block = False
+            self.shutdown.leave_client_block()
         await self._shut_down()
 
     def unopened_copy(self) -> Pool:
@@ -391,8 +390,7 @@ class Pool:
             return
         self._lifecycle.close()
         try:
-            for callback in self.disconnect_callbacks:
-                await callback()
+            await self.participants.disconnect()
         finally:
             self._close_tasks()
         await self.shutdown.close()
@@ -526,3 +524,9 @@ class Pool:
             self.counters.breakers_opened += 1
             LOG.warning("raftkv client: %s failed repeatedly; avoiding it for a while", endpoint.label)
         self.hooks.fire("breaker", BreakerChanged(endpoint.address, state, endpoint.name))
+
+
+def _log_unexpected_event(phase: Phase, event: Event) -> None:
+    # The user can do nothing about this, so it is only a debug record. raftkv's tests fail on any record of this
+    # logger.
+    LOG.getChild("lifecycle").debug("raftkv client: unexpected event %s in the phase %s", event.name, phase.name)

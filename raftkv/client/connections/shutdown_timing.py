@@ -29,8 +29,11 @@ BREAK_AFTER_S: Final = 3.0
 PAUSE_MAX_S: Final = 1.5
 
 
-class Demand(enum.Enum):
-    """The reason, if any, why the client's background tasks must run after the program has cancelled all tasks."""
+class Demand(enum.IntEnum):
+    """The reason, if any, why the client's background tasks must run after the program has cancelled all tasks.
+
+    A higher value is a stronger reason.
+    """
 
     NONE = enum.auto()
     OPEN_BLOCK = enum.auto()

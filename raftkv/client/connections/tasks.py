@@ -46,7 +46,6 @@ class Tasks:
 
     Attributes:
         awaited_by_close: has a future for each unfinished job that `spawn_awaited_by_close` has started.
-        close_callbacks: called when the last task has ended after `close`.
     """
 
     def __init__(
@@ -56,6 +55,7 @@ class Tasks:
         on_failure: Callable[[Exception], None],
         on_interrupted: Callable[[], None],
         on_change: Callable[[], None],
+        on_closed: Callable[[], None],
     ) -> None:
         """Create the set of tasks, which is stopped until `start`.
 
@@ -63,16 +63,17 @@ class Tasks:
             on_interrupted: called if the program has ended a task, either by cancelling it or with an exception from a
                 signal handler.
             on_change: called after a task has ended.
+            on_closed: called when the last task has ended after `close`, and by each later `close`.
         """
         self._lifecycle: Final = lifecycle
         self._on_failure = on_failure
         self._on_interrupted = on_interrupted
         self._on_change = on_change
+        self._on_closed = on_closed
         self._jobs: dict[_Job, None] = {}  # an ordered set
         self._running: dict[asyncio.Task[None], _Job] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self.awaited_by_close: Final[set[asyncio.Future[None]]] = set()
-        self.close_callbacks: Final[list[Callable[[], None]]] = []
 
     @property
     def is_started(self) -> bool:
@@ -204,8 +205,8 @@ class Tasks:
                 job.on_end()
 
     def _finish_closing(self) -> None:
-        while self.is_closed and not self._running and self.close_callbacks:
-            self.close_callbacks.pop(0)()
+        if self.is_closed and not self._running:
+            self._on_closed()
 
 
 async def _run_after(tasks: tuple[asyncio.Task[None], ...], work: Work) -> None:

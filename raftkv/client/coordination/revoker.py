@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.client import clock
 from raftkv.client.callbacks import LOG
+from raftkv.client.connections.participants import Participant
 from raftkv.client.errors import LeaseNotFound, OutcomeUnknown, RaftkvError, Unavailable
 from raftkv.common.backoff import Backoff
 from raftkv.host_process import real_time
@@ -54,16 +55,14 @@ class _Pending:
     answers: int = 0
 
 
-class Revoker:
+class Revoker(Participant):
     """Revokes the leases of one client and its clones in the background, and retries the revocations that fail."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
         self._pending: dict[_Pending, None] = {}
         self._is_retrying = False
-        pool.close_start_callbacks.append(self._try_before_close)
-        pool.tasks.close_callbacks.append(self._report_unfinished)
-        pool.shutdown.stop_callbacks.append(self._report_unfinished)
+        pool.participants.join(self)
 
     @property
     def is_busy(self) -> bool:
@@ -100,6 +99,27 @@ class Revoker:
         if self._pool.tasks.is_closed and not self._pool.tasks.is_stopping:
             self._report_unfinished()
 
+    def on_close_started(self) -> None:
+        """Try the failed revocations once more, if any node is connected."""
+
+        async def try_all() -> None:
+            began_at = clock.now()
+            for each in self._pending:
+                each.due_at = min(each.due_at, began_at)
+            while await self._try_due(began_at, BATCH_MAX):
+                pass
+
+        if self._is_retrying and self._pool.view.any_ready():
+            self._pool.tasks.spawn_awaited_by_close(try_all, "last revocations")
+
+    def on_closed(self) -> None:
+        """Log the unconfirmed revocations, which will not be tried again."""
+        self._report_unfinished()
+
+    def on_stopped(self) -> None:
+        """Log the unconfirmed revocations, which may never be tried again."""
+        self._report_unfinished()
+
     def _report_unfinished(self) -> None:
         """Log an error that names the leases whose revocation is unconfirmed. Each lease is reported only once.
 
@@ -125,17 +145,6 @@ class Revoker:
                 await real_time.sleep(PAUSE_S)
             is_answering = await self._try_due(clock.now(), BATCH_MAX if is_answering else 1)
         self._is_retrying = False
-
-    def _try_before_close(self) -> None:
-        async def try_all() -> None:
-            began_at = clock.now()
-            for each in self._pending:
-                each.due_at = min(each.due_at, began_at)
-            while await self._try_due(began_at, BATCH_MAX):
-                pass
-
-        if self._is_retrying and self._pool.view.any_ready():
-            self._pool.tasks.spawn_awaited_by_close(try_all, "last revocations")
 
     async def _try_due(self, now: float, count_max: int) -> bool:
         """Retry up to `count_max` due revocations, most overdue first. Return whether the cluster responded to any."""

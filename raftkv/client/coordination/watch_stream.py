@@ -331,7 +331,7 @@ class WatchStream:
         self._retries = Retries(self._pool, self._retry)
         self.ready_by = self._pool.ensure_open().time() + READY_WITHOUT_BLOCK_S
         if not is_background.get():
-            self._pool.shutdown.streams.add(self)
+            self._pool.shutdown.add_stream(self)
         self._pool.shutdown.review()
         self._cancel = self._pool.tasks.spawn(self._run, f"watch {self.next_revision}", on_end=self._end_queues)
 
@@ -348,7 +348,7 @@ class WatchStream:
         del self._queues[queue]
         if not self._queues:
             self._stop_sharing()
-            self._pool.shutdown.streams.discard(self)
+            self._pool.shutdown.remove_stream(self)
             self._cancel()
 
     def can_deliver_from(self, revision: int, history: int) -> bool:

@@ -29,7 +29,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import defers_repeats, is_closing, is_known_lost, is_shutting_down, to_bytes
+from raftkv.client.for_recipes import defers_repeats, is_closing, is_known_lost, notice_shutdown, to_bytes
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled, cancellation_count
 from raftkv.common.context_variables import copy_user_context
@@ -339,7 +339,7 @@ class LeaderTask(Named, Generic[T]):
     async def __aexit__(self, *_: object) -> None:
         background, self._background = self._background, None
         assert background is not None
-        await background.stop(spare_cleanup=is_shutting_down(self._client))
+        await background.stop(spare_cleanup=notice_shutdown(self._client))
 
     async def _campaign_despite_errors(self) -> None:
         while True:

@@ -62,10 +62,10 @@ from raftkv.client.for_recipes import (
     cancel_on_caller_deadline,
     check_seconds,
     is_closing,
-    is_shutting_down,
     keep_while_blocked,
     must_use,
     no_deadline,
+    notice_shutdown,
     one_call,
     requests_as,
 )
@@ -367,7 +367,7 @@ class _ClaimAcquisition(RecipeAcquisition):
         await self._end(has_failed=True, timeout=timeout)
 
     async def release_after_body(self, error: BaseException | None) -> None:
-        is_shutdown = isinstance(error, asyncio.CancelledError) and is_shutting_down(self._client)
+        is_shutdown = isinstance(error, asyncio.CancelledError) and notice_shutdown(self._client)
         # A shutdown, Ctrl-C or `sys.exit` is not the item's fault, so free the item at once and do not treat it as
         # failed.
         if is_shutdown or isinstance(error, (KeyboardInterrupt, SystemExit)):

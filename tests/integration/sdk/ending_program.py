@@ -13,6 +13,7 @@ The clients, the cluster and the signals are real.
 import asyncio
 import contextlib
 import functools
+import logging
 import os
 import signal
 import sys
@@ -201,4 +202,7 @@ ENDINGS = {
 if __name__ == "__main__":
     # A shell's background job would ignore SIGINT.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The test fails on any output to stderr, and so on an event that a client's lifecycle does not expect.
+    logging.getLogger("raftkv.lifecycle").setLevel(logging.DEBUG)
+    logging.getLogger("raftkv.lifecycle").addHandler(logging.StreamHandler())
     ENDINGS[sys.argv[1]]()

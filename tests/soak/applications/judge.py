@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftkv import Lease, RaftkvError
+from raftkv.client.connections import pool
 from raftkv.client.coordination.keepalive import CLIENT_CLOSED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.revocation_duty import RevocationDuty
 from tests.support.virtual.loop import Loop, running
@@ -77,6 +78,10 @@ class Judge:
                 self._world.counts["lost leases"] += 1
                 self.note_trouble(Rule.RECOVERY, f"{running().name} lost the lease {lease.id}: {lease.why_lost}")
 
+        def fail_for_event(phase: enum.Enum, event: enum.Enum) -> None:
+            self.require(False, Rule.LEFTOVERS, f"a client met the event {event.name} in the phase {phase.name}")
+
+        patch.setattr(pool, "_log_unexpected_event", fail_for_event)
         patch.setattr(LeaseKeepAlive, "add", add_and_note)
         patch.setattr(Lease, "end", end_and_report)
         handler = logging.Handler(logging.WARNING)

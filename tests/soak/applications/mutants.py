@@ -205,7 +205,7 @@ def the_release_of_a_saga_outlives_its_client(patch: pytest.MonkeyPatch) -> None
 
 def close_revokes_no_lease(patch: pytest.MonkeyPatch) -> None:
     """Closing the client leaves its leases to expire, instead of revoking them."""
-    patch.setattr(LeaseKeepAlive, "_revoke_all", lambda self: None)
+    patch.setattr(LeaseKeepAlive, "on_close_started", lambda self: None)
 
 
 def nobody_retrieves_the_error_of_a_release(patch: pytest.MonkeyPatch) -> None:

@@ -87,7 +87,7 @@ def elections_are_logged_as_errors() -> None:
 @mutant
 def close_revokes_no_leases() -> None:
     """Closing the client leaves its leases to expire, instead of revoking them."""
-    LeaseKeepAlive._revoke_all = lambda _: None
+    LeaseKeepAlive.on_close_started = lambda _: None
 
 
 @mutant

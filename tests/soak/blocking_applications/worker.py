@@ -53,6 +53,15 @@ class JournalHandler(logging.Handler):
         self._journal.add(kind, text=self.format(record))
 
 
+class UnexpectedEventHandler(logging.Handler):
+    def __init__(self, journal: Journal) -> None:
+        super().__init__()
+        self._journal = journal
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._journal.add(Kind.LEFTOVER, text=self.format(record))
+
+
 def report_leftovers(journal: Journal, loop: asyncio.AbstractEventLoop) -> None:
     for _ in range(LOOKS_MAX):
         left = [repr(thread) for thread in threading.enumerate() if thread.name not in LASTING_THREADS]
@@ -77,6 +86,9 @@ def main() -> None:
     threading.excepthook = on_uncaught
     sys.unraisablehook = on_uncaught
     logging.getLogger().addHandler(JournalHandler(journal))
+    # An event that a client's lifecycle does not expect is only a debug record, but it is a bug.
+    logging.getLogger("raftkv.lifecycle").setLevel(logging.DEBUG)
+    logging.getLogger("raftkv.lifecycle").addHandler(UnexpectedEventHandler(journal))
     faulthandler.register(signal.SIGUSR1)
     if mutant:
         MUTANTS[mutant]()

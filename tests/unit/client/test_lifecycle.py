@@ -9,13 +9,16 @@ a lease. They must also stop from time to time, because the program may be waiti
 of a timer tick.
 """
 
+import asyncio
 import itertools
+import logging
 import re
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv.client.connections import lifecycle
-from raftkv.client.connections.lifecycle import Access, Event, Lifecycle, Phase, next_phase
+from raftkv.client.connections.lifecycle import IGNORED_EVENTS, Access, Event, Lifecycle, Phase, next_phase
 from raftkv.client.connections.shutdown_timing import (
     BREAK_AFTER_S,
     CLOSE_WAIT_S,
@@ -26,6 +29,7 @@ from raftkv.client.connections.shutdown_timing import (
     Demand,
     ShutdownTiming,
 )
+from tests.support.lifecycle import reporting_unexpected_events
 
 PAIRS = list(itertools.product(Phase, Event))
 
@@ -51,8 +55,47 @@ def test_a_cancellation_begins_a_shutdown_in_every_phase():
     assert all(next_phase(phase, Event.CANCEL).is_shutdown for phase in Phase)
 
 
+@pytest.mark.parametrize("phase", Phase)
+def test_an_event_changes_the_phase_or_is_ignored_or_is_reported(phase):
+    """Exactly one of the three holds for each event."""
+    for event in Event:
+        on_unexpected = Mock()
+        state = Lifecycle(on_unexpected)
+        state.phase = phase
+        state.advance(event)
+        outcomes = [state.phase is not phase, event in IGNORED_EVENTS[phase], on_unexpected.called]
+        assert outcomes.count(True) == 1, event
+
+
+async def test_an_unexpected_event_is_only_a_debug_record_for_the_program(fake_cluster, make_client, caplog):
+    client = make_client()
+    await client.put("a", "1")
+    reports = []
+    with reporting_unexpected_events(reports.append):
+        # The timer that reports TICK runs only during a shutdown.
+        client._context.pool._lifecycle.advance(Event.TICK)
+    assert reports == ["raftkv client: unexpected event TICK in the phase RUNNING"]
+    assert [record.levelno for record in caplog.records if record.name == "raftkv.lifecycle"] == [logging.DEBUG]
+    assert (await client.get("a")).value == b"1"
+
+
+async def test_asking_whether_a_shutdown_is_under_way_does_not_begin_one(fake_cluster, make_client):
+    """The client's own tasks have not run since their cancellation, so only `begin_if_cancelled` can notice it."""
+    client = make_client()
+    await client.put("a", "1")
+    pool = client._context.pool
+    for task in asyncio.all_tasks():
+        if task.get_name().startswith("raftkv-client"):
+            task.cancel()
+    assert not pool.shutdown.is_under_way
+    assert pool.tasks.is_started
+    pool.shutdown.begin_if_cancelled()
+    assert pool.shutdown.is_under_way
+    assert not pool.tasks.is_started
+
+
 def test_a_failed_pool_keeps_its_first_error_and_can_be_closed():
-    state = Lifecycle()
+    state = Lifecycle(on_unexpected=Mock())
     first = ValueError()
     state.fail(first)
     state.fail(KeyError())
@@ -66,9 +109,9 @@ def test_a_failed_pool_keeps_its_first_error_and_can_be_closed():
 
 def test_a_closed_pool_keeps_the_cause():
     """Once a pool is closed or has given up, later failures and closes change neither its state nor its reason."""
-    closed = Lifecycle()
+    closed = Lifecycle(on_unexpected=Mock())
     closed.close()
-    given_up = Lifecycle()
+    given_up = Lifecycle(on_unexpected=Mock())
     given_up.give_up("first")
     for state in (closed, given_up):
         state.fail(ValueError())

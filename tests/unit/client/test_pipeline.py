@@ -25,6 +25,7 @@ from raftkv.client.calls import pipeline
 from raftkv.client.calls import session as sessions
 from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, Pipeline
 from raftkv.client.calls.session import WINDOW, ServerSession
+from raftkv.client.connections.participants import Participant
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy
@@ -195,8 +196,13 @@ async def test_the_session_is_ended_with_the_client(
     client = make_client()
     await client.put("a", "1")
     assert table.answers
+
     # After it has told the node, `close` cuts the stream. grpc.aio might not have passed the message on by then.
-    client._context.pool.disconnect_callbacks.append(lambda: eventually(lambda: not table.answers))
+    class WaitsForTheNode(Participant):
+        async def disconnect(self) -> None:
+            await eventually(lambda: not table.answers)
+
+    client._context.pool.participants.join(WaitsForTheNode())
     await client.close()
     assert not table.answers
 

@@ -51,7 +51,7 @@ from raftkv.client.for_recipes import (
     current_scope,
     defers_repeats,
     enforce_deadline,
-    is_shutting_down,
+    notice_shutdown,
 )
 from raftkv.common.cancelling import cancellation_count
 from raftkv.common.prefixes import prefix_end
@@ -490,7 +490,7 @@ class Saga(Named):
         async def stop_all(*, spare_cleanup: bool = False) -> None:
             for task in tasks:
                 task.cancel()
-            await defers_repeats(runs.stop)(spare_cleanup=spare_cleanup or is_shutting_down(self._client))
+            await defers_repeats(runs.stop)(spare_cleanup=spare_cleanup or notice_shutdown(self._client))
             await asyncio.wait(tasks)
 
         try:
