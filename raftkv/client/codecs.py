@@ -6,7 +6,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Generic, Protocol, TypeVar, overload
 
-from raftkv.client.read_back import Loss, changes, losses
+from raftkv.client.read_back import LostPart, changes, losses
 from raftkv.client.slips import UngrantedId
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ class Json(Generic[T]):
         # Collect the pydantic models in the value, because only a model can hold a secret.
         models: list[object] = []
         data = _encode(value, models.append)
-        found: list[Loss] = []
+        found: list[LostPart] = []
         # Search the value for lost data only if it may have a secret, a float that was stored as null, or dict keys
         # that are equal in JSON. Decoding keeps only one of several equal keys, so JSON with such keys gets shorter
         # when it is decoded and encoded again.
@@ -80,7 +80,7 @@ class Json(Generic[T]):
                 found += changes(value, self.loads(data), "value", to_plain)
             except Exception as error:  # noqa: BLE001
                 # The validators of the user's type may raise any exception.
-                found.append(Loss("value", f"cannot be read by {self!r} ({type(error).__name__})"))
+                found.append(LostPart("value", f"cannot be read by {self!r} ({type(error).__name__})"))
         if found:
             found[0].warn()
         return data

@@ -24,7 +24,7 @@ _EXACT: Final = _SCALARS - {float}
 _ARRAYS: Final = (list, tuple, set, frozenset, deque)
 
 
-class Loss(NamedTuple):
+class LostPart(NamedTuple):
     """A part of a value that would be lost or changed by storing it as JSON."""
 
     path: str
@@ -42,7 +42,7 @@ class Loss(NamedTuple):
         warnings.warn(f"raftkv: {path} {self.problem}", RuntimeWarning, stacklevel=4)
 
 
-def losses(value: Any, kind: Any, encode: Callable[[Any], bytes]) -> list[Loss]:
+def losses(value: Any, kind: Any, encode: Callable[[Any], bytes]) -> list[LostPart]:
     """Return the parts of `value` that cannot be recovered from its JSON. `kind` is the type annotation of `value`."""
     return _Search(encode).find(value, "value", lambda: kind)
 
@@ -54,7 +54,7 @@ class _Search:
         # recursion, because a model's serializer may hide a reference cycle from the encoder.
         self._skipped: set[int] = set()
 
-    def find(self, value: Any, path: str, kind: Callable[[], Any]) -> list[Loss]:
+    def find(self, value: Any, path: str, kind: Callable[[], Any]) -> list[LostPart]:
         """Return the losses in `value`, which is located at `path` in the whole value.
 
         `kind` returns the type annotation of `value`. It is a function because looking up an annotation is slow.
@@ -62,7 +62,7 @@ class _Search:
         if isinstance(value, float) and not math.isfinite(value):
             is_refused = math.isinf(value) and "float" in repr(kind())
             problem = "which JSON cannot hold" if is_refused else "and is stored as null"
-            return [Loss(path, f"is {value}, {problem}", b"null", is_refused)]
+            return [LostPart(path, f"is {value}, {problem}", b"null", is_refused)]
         if type(value) in _SCALARS or id(value) in self._skipped:
             return []
         if hasattr(type(value), "get_secret_value"):
@@ -71,12 +71,12 @@ class _Search:
             shown = self._encode(str(value))
             # An empty secret is not masked, so nothing is lost.
             is_masked = str(value) != value.get_secret_value()
-            return [Loss(path, problem, _MASK if _MASK in shown else shown, is_refused=True)] if is_masked else []
+            return [LostPart(path, problem, _MASK if _MASK in shown else shown, is_refused=True)] if is_masked else []
         self._skipped.add(id(value))
-        found: list[Loss] = []
+        found: list[LostPart] = []
         if isinstance(value, dict):
             if self._has_equal_keys(value):
-                found.append(Loss(path, "has several keys that are the same in JSON; readers get only the last"))
+                found.append(LostPart(path, "has several keys that are the same in JSON; readers get only the last"))
             for key, item in value.items():
                 found += self.find(key, path, kind) if hasattr(type(key), "get_secret_value") else ()
                 found += self.find(item, f"{path}[{key!r}]", kind)
@@ -100,7 +100,7 @@ class _Search:
             # The dict has a key that only pydantic can encode.
             return False
 
-    def _stored_in(self, record: Any, name: str, found: list[Loss]) -> list[Loss]:
+    def _stored_in(self, record: Any, name: str, found: list[LostPart]) -> list[LostPart]:
         """Return the losses in `found` that remain after a pydantic model has serialized its field `name`."""
         if not hasattr(type(record), "model_dump"):
             return found
@@ -123,7 +123,7 @@ def _annotation(record_class: type, name: str) -> Any:
         return getattr(record_class, "__annotations__", {}).get(name, Any)
 
 
-def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) -> Iterator[Loss]:
+def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) -> Iterator[LostPart]:
     """Yield the differences between the value `written` and the value `read` that was decoded from its JSON.
 
     Harmless conversions do not count, such as from a tuple to a list, or from text to a date.
@@ -139,19 +139,19 @@ def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) 
     elif isinstance(written, dict) and read_fields is not None:
         # The caller has written a dict, and the type has decoded it as a dataclass or a model.
         for key in written.keys() - read_fields.keys() - set(to_plain(read)):
-            yield Loss(path, f"has the key {key!r}, which is not a field of {type(read).__name__}")
+            yield LostPart(path, f"has the key {key!r}, which is not a field of {type(read).__name__}")
     elif isinstance(written, dict) and isinstance(read, Mapping):
         for key, item in written.items():
             if key in read:
                 yield from changes(item, read[key], f"{path}[{key!r}]", to_plain)
             else:
-                yield Loss(f"{path}[{key!r}]", "would be missing when read, or have a key of another type")
+                yield LostPart(f"{path}[{key!r}]", "would be missing when read, or have a key of another type")
     elif isinstance(written, (list, tuple)) and isinstance(read, (list, tuple)) and len(written) == len(read):
         for index, (item, read_item) in enumerate(zip(written, read, strict=True)):
             yield from changes(item, read_item, f"{path}[{index}]", to_plain)
     elif not _is_equivalent(written, read):
         other = "another value" if type(written) is type(read) else type(read).__name__
-        yield Loss(path, f"({type(written).__name__}) would be read back as {other}")
+        yield LostPart(path, f"({type(written).__name__}) would be read back as {other}")
 
 
 def _is_equivalent(written: Any, read: Any) -> bool:

@@ -1,13 +1,13 @@
-"""Conf changes that a leader proposes automatically: founding the cluster, recording stores, and promoting learners.
+"""Conf changes that a leader proposes automatically: founding the cluster, recording directories and promotions.
 
-The conf state registers each voter's data directory, or *store*, in a *store record* (see `stores`), so that a voter
-whose disk was wiped or replaced can be detected.
+The conf state registers each voter's data directory in a *directory record* (see `directories`), so that a
+voter whose disk was wiped or replaced can be detected.
 
 *Founding.* The initial conf state of a new cluster lists all members as voters, and marks a minimal majority of them as
 *founders*. The cluster's first conf change is the *founding change*. Until then, every election and every commit needs
 all founders, and proposals are rejected. The leader waits up to `config.founding_ticks` for all members to respond, and
-then appends the founding change. This change turns the responding members into voters and records their stores. Absent
-members become learners, to be promoted later.
+then appends the founding change. This change turns the responding members into voters and records their directories.
+Absent members become learners, to be promoted later.
 
 Founders prevent a cluster from being formed twice. A member that has lost its disk looks like a new member, so it may
 try to form the cluster again. To do so, it needs the vote of every founder. But a founder that still has its disk
@@ -23,14 +23,15 @@ two members are later promoted together. Until then, an entry commits only when 
 After such a loss, the operator must run `raftkv recover` on the data directory of the running learner. That learner
 cannot be removed until the third member has been started or removed.
 
-*Recording stores.* The leader proposes new store records in three cases:
+*Recording directories.* The leader proposes new directory records in three cases:
 
 1. The cluster was formed by an older version and has no records. The leader first waits until every member has reported
-   its store. Older versions report no store, so a report proves that the member supports store records.
+   its directory. Older versions report no directory, so a report proves that the member supports directory records.
 2. The leader was elected in a *cloned-cluster election*: a unanimous election after the cluster was copied to new
-   disks. See `raftkv.raft.stores`.
+   disks. See `raftkv.raft.directories`.
 3. The commit index has advanced by `config.store_record_interval_entries` since the records were last updated.
-   Each record includes the store's last log index, which lets any later leader detect that the store has lost entries.
+   Each record includes the directory's last log index, which lets any later leader detect that the directory has lost
+   entries.
 
 *Promotion.* The learners listed in `ConfState.joining` become voters once they have caught up.
 
@@ -42,10 +43,10 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from raftkv.raft import membership, stores
+from raftkv.raft import directories, membership
 from raftkv.raft.errors import ProposalRefused
 from raftkv.raft.progress import ProgressState
-from raftkv.raft.types import ConfChange, ConfChangeKind, NodeId, StoreRecord
+from raftkv.raft.types import ConfChange, ConfChangeKind, DirectoryRecord, NodeId
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
@@ -64,12 +65,12 @@ def tick(raft: Raft) -> None:
     elif conf.joint:
         leave_joint_conf(raft)
     else:
-        needs_store_records = not conf.stores or raft.cloned_election
-        if needs_store_records and _record_stores(raft):
+        needs_directory_records = not conf.directories or raft.cloned_election
+        if needs_directory_records and _record_directories(raft):
             # Only one conf change may be pending, so the other changes must wait.
             return
         _promote_learners(raft, previous_commit)
-        _refresh_store_records(raft)
+        _refresh_directory_records(raft)
 
 
 def leave_joint_conf(raft: Raft) -> None:
@@ -98,7 +99,9 @@ def _propose_founding(raft: Raft) -> None:
     # Collect a record of the data directory of each responsive member. `current_record` returns None if the leader does
     # not know the member's data directory.
     present_records = {
-        voter: record for voter in members if _is_active(raft, voter) and (record := stores.current_record(raft, voter))
+        voter: record
+        for voter in members
+        if _is_active(raft, voter) and (record := directories.current_record(raft, voter))
     }
     if not present_records.keys() >= set(raft.conf.founders):
         return
@@ -112,17 +115,21 @@ def _propose_founding(raft: Raft) -> None:
     # JOIN adds a learner to be promoted later.
     join = ConfChangeKind.JOIN
     changes = tuple([(add if voter in voters else join, voter) for voter in members])
-    membership.append(raft, ConfChange(changes, stores=tuple([present_records[voter] for voter in sorted(voters)])))
+    membership.append(
+        raft, ConfChange(changes, directories=tuple([present_records[voter] for voter in sorted(voters)]))
+    )
 
 
-def _record_stores(raft: Raft) -> bool:
+def _record_directories(raft: Raft) -> bool:
     """Propose registering the data directories of all voters, if they are known. Return whether that was proposed.
 
     Normally every member, including each learner, must be responsive and have reported its data directory. After the
     cluster was copied to new disks (`raft.cloned_election`), this is required only of the voters.
     """
-    active_records = [stores.current_record(raft, member) for member in raft.conf.members() if _is_active(raft, member)]
-    records_by_node: dict[NodeId, StoreRecord] = {
+    active_records = [
+        directories.current_record(raft, member) for member in raft.conf.members() if _is_active(raft, member)
+    ]
+    records_by_node: dict[NodeId, DirectoryRecord] = {
         record.node: record for record in active_records if record is not None
     }
     required_members = raft.conf.voters if raft.cloned_election else raft.conf.members()
@@ -132,32 +139,32 @@ def _record_stores(raft: Raft) -> bool:
     if context is None:
         return False
     records = tuple([records_by_node[voter] for voter in raft.conf.voters])
-    membership.append(raft, ConfChange(context=context, stores=records))
+    membership.append(raft, ConfChange(context=context, directories=records))
     return True
 
 
-def _refresh_store_records(raft: Raft) -> None:
+def _refresh_directory_records(raft: Raft) -> None:
     """Propose updating the last log index that the conf state records for each voter's data directory.
 
     Do so only if the records are stale. The ids of the data directories do not change.
     """
     # The records of the voters' data directories are updated together, so only the age of the leader's record is
     # checked.
-    leader_record = raft.store_records.get(raft.node_id)
+    leader_record = raft.directory_records.get(raft.node_id)
     is_stale = (
         leader_record is not None and raft.log.commit - leader_record.last >= raft.config.store_record_interval_entries
     )
     if not is_stale or raft.pending_conf_index > raft.log.applied:
         return
-    current_records = {voter: stores.current_record(raft, voter) for voter in raft.conf.voters}
+    current_records = {voter: directories.current_record(raft, voter) for voter in raft.conf.voters}
     # For two records of the same data directory, `max` picks the record with the higher last index.
     records = [
         max(old_record, record)
-        if (record := current_records[old_record.node]) is not None and record.store == old_record.store
+        if (record := current_records[old_record.node]) is not None and record.directory == old_record.directory
         else old_record
-        for old_record in raft.conf.stores
+        for old_record in raft.conf.directories
     ]
-    membership.append(raft, ConfChange(stores=tuple(records)))
+    membership.append(raft, ConfChange(directories=tuple(records)))
 
 
 def _promote_learners(raft: Raft, previous_commit: int) -> None:
@@ -175,7 +182,7 @@ def _promote_learners(raft: Raft, previous_commit: int) -> None:
         and progress.match >= max(previous_commit, raft.term_start_index)
         and _is_active(raft, peer)
         # Skip a learner whose data directory is unknown. Otherwise `membership.propose` would reject the whole change.
-        and (not raft.conf.stores or stores.current_record(raft, peer))
+        and (not raft.conf.directories or directories.current_record(raft, peer))
     ]
     if not caught_up_learners:
         return

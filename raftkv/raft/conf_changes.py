@@ -11,8 +11,8 @@ A `ConfChange` lists its `changes` as (kind, node) pairs. These are the transiti
     plain   -> joint    a change of several nodes
     joint   -> plain    an empty change, which the leader proposes automatically (`auto_leave`)
 
-Each voter's *store record* holds the id and last log index of its data directory, so that a replaced disk or lost
-entries can be detected. A change that lists no nodes but has store records only replaces the records.
+Each voter's *directory record* holds the id and last log index of its data directory, so that a replaced disk or lost
+entries can be detected. A change that lists no nodes but has directory records only replaces the records.
 
 The functions here depend only on the log, so all nodes compute the same conf states (invariant C3). The `membership`
 module proposes and applies the changes.
@@ -31,12 +31,12 @@ from raftkv.raft.types import (
     ConfChange,
     ConfChangeKind,
     ConfState,
+    DirectoryRecord,
     Entry,
     EntryKind,
     Index,
     LogReader,
     NodeId,
-    StoreRecord,
     ids_text,
 )
 
@@ -53,7 +53,7 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
     if not change.changes:
         # A change that lists no nodes either replaces the records of the voters' data directories, or ends the joint
         # conf state.
-        if change.stores:
+        if change.directories:
             return _with_new_records(conf, change)
         if not conf.joint:
             raise InvalidConfChange("not in a joint conf state, so there is nothing to leave")
@@ -63,7 +63,7 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
             learners=_sorted({*conf.learners, *conf.learners_next}),
             learners_next=(),
             auto_leave=False,
-            stores=tuple([record for record in conf.stores if record.node in conf.voters]),
+            directories=tuple([record for record in conf.directories if record.node in conf.voters]),
         )
     if conf.joint:
         raise InvalidConfChange("a joint conf state must be left before the next change")
@@ -106,26 +106,26 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
         learners_next=_sorted(learners_next),
         auto_leave=joint,
         joining=_sorted(joining),
-        stores=_stores_after(conf, change, voters.union(conf.voters) if joint else voters),
+        directories=_directories_after(conf, change, voters.union(conf.voters) if joint else voters),
         copies_needed=copies_needed,
     )
 
 
-def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> tuple[StoreRecord, ...]:
+def _directories_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> tuple[DirectoryRecord, ...]:
     """Return the records of the data directories of `voters` after `change`.
 
     The change cannot replace the registered data directory of a voter. To vote with a different data directory, the
     node must become a learner first.
     """
-    if not conf.stores:
+    if not conf.directories:
         # An older raftkv version formed the cluster, and registered no data directories.
         return ()
-    records = {record.node: record for record in conf.stores}
-    for record in change.stores:
+    records = {record.node: record for record in conf.directories}
+    for record in change.directories:
         old_record = records.get(record.node)
         if old_record is None:
             records[record.node] = record
-        elif old_record.store == record.store:
+        elif old_record.directory == record.directory:
             # Both records describe the same data directory. Keep the record with the higher last index.
             records[record.node] = max(old_record, record)
     unrecorded_voters = sorted(voters - records.keys())
@@ -138,9 +138,9 @@ def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> t
 
 def _with_new_records(conf: ConfState, change: ConfChange) -> ConfState:
     """Return `conf` with the records of all voters' data directories replaced by the records in `change`."""
-    if conf.joint or tuple([record.node for record in change.stores]) != conf.voters:
+    if conf.joint or tuple([record.node for record in change.directories]) != conf.voters:
         raise InvalidConfChange("the change must have a store record for each voter")
-    return replace(conf, stores=change.stores)
+    return replace(conf, directories=change.directories)
 
 
 def _conf_after_founding(conf: ConfState, change: ConfChange) -> ConfState:
@@ -149,10 +149,12 @@ def _conf_after_founding(conf: ConfState, change: ConfChange) -> ConfState:
         raise InvalidConfChange("the cluster is still being formed")
     voters = _sorted({node for kind, node in change.changes if kind is ConfChangeKind.ADD_VOTER})
     joining = _sorted(set(conf.voters) - set(voters))
-    if not voters or tuple([record.node for record in change.stores]) != voters:
+    if not voters or tuple([record.node for record in change.directories]) != voters:
         raise InvalidConfChange("the founding change needs at least one voter, and a store record for each voter")
     copies_needed = quorum.quorum_size(len(conf.voters)) if len(voters) == 1 and joining else 0
-    return ConfState(voters, learners=joining, joining=joining, stores=change.stores, copies_needed=copies_needed)
+    return ConfState(
+        voters, learners=joining, joining=joining, directories=change.directories, copies_needed=copies_needed
+    )
 
 
 def _sorted(nodes: set[NodeId]) -> tuple[NodeId, ...]:

@@ -105,10 +105,10 @@ class RaftConfig:
     members become learners, to be promoted later."""
 
     store_record_interval_entries: int = 10_000
-    """The number of committed entries after which the leader updates the store records.
+    """The number of committed entries after which the leader updates the directory records.
 
-    The membership has a *store record* for each voter's data directory, which holds the voter's last log index. From
-    that index, a later leader can detect that entries have disappeared from the voter's disk.
+    The membership has a *directory record* for each voter's data directory, which holds the voter's last log index.
+    From that index, a later leader can detect that entries have disappeared from the voter's disk.
     """
 
     strict_conf_change: bool = True

@@ -8,8 +8,8 @@ depends only on the inputs and the injected random generator, so a run can be re
 This file holds the state, the handling of messages from older and newer terms, and all role changes. The message
 handlers are in `election`, `replication`, `reads`, `snapshot` and `membership`.
 
-Votes and acknowledgements count only if they come from the voter's registered data directory (its *store on record*),
-and not from a wiped disk or a copy (see `stores`).
+Votes and acknowledgements count only if they come from the voter's registered data directory,
+and not from a wiped disk or a copy (see `directories`).
 
 Labels such as R1 and C2 refer to the invariants in docs/internals/invariants.md.
 
@@ -26,12 +26,12 @@ from typing import Any
 from raftkv.raft import (
     automatic_changes,
     conf_changes,
+    directories,
     election,
     leader_tick,
     membership,
     replication,
     snapshot,
-    stores,
     transfer,
 )
 from raftkv.raft.config import RaftConfig
@@ -67,9 +67,12 @@ from raftkv.raft.types import (
     INDEX_MAX,
     NODE_ID_MAX,
     TERM_MAX,
-    UNKNOWN_STORE,
+    UNKNOWN_DIRECTORY,
     ConfChange,
     ConfState,
+    DirectoryId,
+    DirectoryIdentity,
+    DirectoryRecord,
     Entry,
     EntryKind,
     Index,
@@ -77,9 +80,6 @@ from raftkv.raft.types import (
     NodeId,
     Promise,
     Role,
-    Store,
-    StoreId,
-    StoreRecord,
     Term,
 )
 
@@ -101,7 +101,7 @@ class Raft:
         storage: LogReader,
         applied: int,
         random: Random,
-        store: Store = UNKNOWN_STORE,
+        directory: DirectoryIdentity = UNKNOWN_DIRECTORY,
     ) -> None:
         """Restore a node from its stored log. The node starts as a follower.
 
@@ -111,7 +111,7 @@ class Raft:
             storage: the recovered log. Its `initial_state` returns the conf state as of the last compacted index.
             applied: the last durably applied index. It must be at least the last compacted index.
             random: the only source of randomness.
-            store: the identity of the data directory that holds `storage`.
+            directory: the identity of the data directory that holds `storage`.
         """
         assert 0 < node_id <= NODE_ID_MAX, f"node id {node_id} is out of range"
         hard_state, conf = storage.initial_state()
@@ -133,18 +133,18 @@ class Raft:
         # The conf state that is in effect.
         self.conf = self.conf_history.latest_conf
 
-        # The identity of this node's data directory. The `stores` module explains this group of fields.
-        self.store = store
+        # The identity of this node's data directory. The `directories` module explains this group of fields.
+        self.directory = directory
         # The sender's data directory, while a message is being handled.
-        self.sender_store = UNKNOWN_STORE
-        # The records of the registered data directories in `conf.stores`, by node.
-        self.store_records: dict[NodeId, StoreRecord] = {}
+        self.sender_directory = UNKNOWN_DIRECTORY
+        # The records of the registered data directories in `conf.directories`, by node.
+        self.directory_records: dict[NodeId, DirectoryRecord] = {}
         # True if this node's votes and acknowledgements count.
         self.on_record = True
         # For each data directory of a peer, the term and the log index that this node has seen it reach.
-        self.promises: dict[StoreId, Promise] = {}
+        self.promises: dict[DirectoryId, Promise] = {}
         # The data directories that lack the cluster's initial conf state.
-        self.stores_needing_snapshot: set[StoreId] = set()
+        self.directories_needing_snapshot: set[DirectoryId] = set()
         # True while this node must neither lead nor campaign; see `bar`.
         self.is_barred = False
         # The term and index of the newest entry that a connected peer has reported as committed. A majority has that
@@ -224,7 +224,7 @@ class Raft:
         # The content of the next Ready.
         self.ready_builder = ReadyBuilder(self)
 
-        stores.conf_changed(self)  # computes `store_records` and `on_record`
+        directories.conf_changed(self)  # computes `directory_records` and `on_record`
         self._draw_election_timeout()
 
     # Queries.
@@ -274,15 +274,15 @@ class Raft:
 
     # Inputs: messages.
 
-    def step(self, sender: NodeId, message: Message, store: Store = UNKNOWN_STORE) -> None:
+    def step(self, sender: NodeId, message: Message, directory: DirectoryIdentity = UNKNOWN_DIRECTORY) -> None:
         """Handle a message from a peer. Never raises: an invalid message is ignored and reported as an event.
 
         Args:
             sender: the sending node.
             message: the received message.
-            store: the identity of the sender's data directory at the time of sending.
+            directory: the identity of the sender's data directory at the time of sending.
         """
-        self.sender_store = store
+        self.sender_directory = directory
         term = message.term
         if not (0 < sender <= NODE_ID_MAX and sender != self.node_id and 0 <= term <= TERM_MAX):
             self.report_ignored(sender, f"{type(message).__name__} of term {term} from {sender:x}")
@@ -480,25 +480,27 @@ class Raft:
         """Campaign now instead of after the election timeout. The pre-vote comes first as usual."""
         election.campaign(self, election.REQUESTED)
 
-    def peer_connected(self, peer: NodeId, store: Store, term: Term, last: Index, *, blank: bool = False) -> None:
+    def peer_connected(
+        self, peer: NodeId, directory: DirectoryIdentity, term: Term, last: Index, *, blank: bool = False
+    ) -> None:
         """Handle a new incoming stream from `peer`, and check whether the peer has lost log entries.
 
         Args:
             peer: the node that opened the stream.
-            store: the identity of the peer's data directory.
+            directory: the identity of the peer's data directory.
             term: the peer's current term.
             last: the last index of the peer's durable log.
             blank: whether the peer is joining without the cluster's initial conf state, and therefore needs a snapshot.
         """
-        stores.peer_connected(self, peer, store, term, last, blank=blank)
+        directories.peer_connected(self, peer, directory, term, last, blank=blank)
 
-    def adopt_store(self, store: Store) -> None:
-        """Give this node's data directory the new identity `store`, because the directory has lost data.
+    def adopt_directory(self, directory: DirectoryIdentity) -> None:
+        """Give this node's data directory the new identity `directory`, because the directory has lost data.
 
         The membership does not list the new identity, so this node's votes stop counting.
         """
-        self.store = store
-        stores.conf_changed(self)
+        self.directory = directory
+        directories.conf_changed(self)
         reason = "its store has lost acknowledged data"
         if self.role is Role.LEADER:
             # Step down, and ask another voter to campaign.
@@ -518,7 +520,7 @@ class Raft:
         """Return the registered data directory of `peer`, with the term and log index that it is known
         to have reached.
         """
-        return stores.promise_of(self, peer)
+        return directories.promise_of(self, peer)
 
     def bar(self, reason: str) -> None:
         """Step down, and neither lead nor campaign until this method is called again with an empty `reason`."""
@@ -666,7 +668,7 @@ class Raft:
             if leader not in (0, self.node_id):
                 # A leader sends messages only once its term is durable (R14), so record that the leader's data
                 # directory has reached this term.
-                stores.remember_promise(self, self.sender_store.id, self.term, 0)
+                directories.remember_promise(self, self.sender_directory.id, self.term, 0)
             self.reads.drop()
             self.room.leader_changed()
             self.event("leader_changed")
@@ -682,7 +684,7 @@ class Raft:
         assert term >= self.term, f"the term must not decrease from {self.term} to {term}"  # R11
         old_role = self.role
         for progress in self.progress.values():
-            stores.remember_progress(self, progress)
+            directories.remember_progress(self, progress)
         was_campaigning = old_role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
         # If the previous leader is known to be dead, waiting for it is pointless. So a failed campaign is retried soon.
         campaign_again = self.candidacy.leader_is_dead and not leader and was_campaigning

@@ -70,7 +70,7 @@ def conf_change(value: ConfChange) -> str:
     - `leave`, if the change ends joint consensus.
     """
     changes = " ".join(f"{_KIND_SIGN[kind]}{node}" for kind, node in value.changes)
-    return changes or ("record stores" if value.stores else "leave")
+    return changes or ("record stores" if value.directories else "leave")
 
 
 def nodes(values: Iterable[NodeId]) -> str:

@@ -13,10 +13,10 @@ the election timeout. They campaign one after another, and a voter's position in
 
 A vote counts only once it is durable. This also applies to a candidate's vote for itself.
 
-Normally, a vote counts only if it comes from the voter's registered data directory (its *store on record*). A copy of a
+Normally, a vote counts only if it comes from the voter's registered data directory. A copy of a
 data directory gets a new id, so the copy is not registered. A vote from a copy counts only in a *cloned-cluster
-election*: an election in which all voters vote for the same candidate (see the `stores` module). While a message is
-being handled, `raft.sender_store` is the data directory of its sender.
+election*: an election in which all voters vote for the same candidate (see the `directories` module). While a message
+is being handled, `raft.sender_directory` is the data directory of its sender.
 
 A follower's *learned timeout* is an election timeout that adapts to the gaps between the leader's messages.
 
@@ -27,11 +27,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.raft import stores
+from raftkv.raft import directories
 from raftkv.raft.disk_latencies import SLOW_WRITE_TICKS
 from raftkv.raft.messages import PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
 from raftkv.raft.quorum import VoteResult
-from raftkv.raft.types import ConfState, Index, NodeId, Role, Store, Term
+from raftkv.raft.types import ConfState, DirectoryIdentity, Index, NodeId, Role, Term
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
@@ -54,7 +54,7 @@ class IgnoredPreVote(NamedTuple):
     tick: int
     """The tick at which the request arrived."""
     request: PreVote
-    store: Store
+    directory: DirectoryIdentity
     """The identity of the sender's data directory."""
 
 
@@ -64,6 +64,7 @@ class Candidacy:
     __slots__ = (
         "attempts",
         "campaign_delay",
+        "directories",
         "ignored_pre_votes",
         "leader_is_dead",
         "postponed_last_index",
@@ -71,7 +72,6 @@ class Candidacy:
         "pre_vote_retry_ticks",
         "reason",
         "skipped_terms",
-        "stores",
         "uncommitted_conf",
         "votes",
     )
@@ -80,7 +80,7 @@ class Candidacy:
         # The replies in the current campaign. This is empty unless the node is a candidate or pre-candidate.
         self.votes: dict[NodeId, bool] = {}
         # The data directory of each voter that replied.
-        self.stores: dict[NodeId, Store] = {}
+        self.directories: dict[NodeId, DirectoryIdentity] = {}
         # The reason for the current campaign: TIMEOUT, LEADER_DEAD, TRANSFER or REQUESTED.
         self.reason = ""
         # If our log has an uncommitted conf change that registers a new data directory, this is the resulting conf
@@ -105,10 +105,10 @@ class Candidacy:
         # The latest ignored pre-vote request from each sender.
         self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}
 
-    def record_vote(self, voter: NodeId, store: Store, granted: bool) -> None:
+    def record_vote(self, voter: NodeId, directory: DirectoryIdentity, granted: bool) -> None:
         """Record a voter's reply, and the data directory from which the reply came."""
         self.votes[voter] = granted
-        self.stores[voter] = store
+        self.directories[voter] = directory
 
     def clear(self) -> None:
         """Reset the state, after finding a leader or voting for another candidate."""
@@ -128,7 +128,7 @@ def promotable(raft: Raft) -> bool:
         and not raft.is_barred
         and (raft.log.last_term, raft.log.last) >= raft.commit_floor
         # This node must use the data directory that the membership lists for it, or a copy of that directory.
-        and (raft.on_record or stores.is_recorded_or_copy(raft, raft.node_id, raft.store))
+        and (raft.on_record or directories.is_recorded_or_copy(raft, raft.node_id, raft.directory))
     )
 
 
@@ -149,7 +149,7 @@ def campaign(raft: Raft, reason: str) -> None:
         return
     raft.candidacy.postponed_reason = ""
     raft.candidacy.reason = reason
-    raft.candidacy.uncommitted_conf = stores.uncommitted_conf(raft)
+    raft.candidacy.uncommitted_conf = directories.uncommitted_conf(raft)
     # A node with a copied data directory needs every vote to win. So it asks for pre-votes first, even if they are
     # disabled.
     if reason == TRANSFER or (raft.on_record and not raft.config.pre_vote):
@@ -158,7 +158,7 @@ def campaign(raft: Raft, reason: str) -> None:
     raft.become_pre_candidate()
     raft.event("pre_campaign", detail=reason)
     raft.candidacy.pre_vote_retry_ticks = raft.config.pre_vote_resend_ticks
-    raft.candidacy.record_vote(raft.node_id, raft.store, granted=True)
+    raft.candidacy.record_vote(raft.node_id, raft.directory, granted=True)
     if not _decide_pre_vote(raft):
         _request_pre_votes(raft)
 
@@ -188,7 +188,7 @@ def _other_voters(raft: Raft) -> list[NodeId]:
 
 def _decide_pre_vote(raft: Raft) -> bool:
     """Start the election if the pre-vote is won, or step down if it is lost. Return whether it was won."""
-    result, cloned_election = stores.vote_result(raft)
+    result, cloned_election = directories.vote_result(raft)
     if result is VoteResult.WON:
         _start_election(raft, cloned_election=cloned_election)
         return True
@@ -215,14 +215,14 @@ def _start_election(raft: Raft, *, cloned_election: bool = False) -> None:
 
 def own_vote_durable(raft: Raft) -> None:
     """Count our vote for ourselves, now that the term and the vote are on disk."""
-    raft.candidacy.record_vote(raft.node_id, raft.store, granted=True)
+    raft.candidacy.record_vote(raft.node_id, raft.directory, granted=True)
     _decide_vote(raft)
 
 
 def _decide_vote(raft: Raft) -> None:
     """Become leader if the election is won, or step down if it is lost."""
     # `cloned_election` is True if the win depends on the votes of copied data directories.
-    result, cloned_election = stores.vote_result(raft)
+    result, cloned_election = directories.vote_result(raft)
     # Our own vote is in `votes` only once it is durable.
     if result is VoteResult.WON and raft.node_id in raft.candidacy.votes:
         # If the win depends on copied data directories, their originals may have elected another leader in this term.
@@ -284,12 +284,12 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
         return
     if message.term > raft.term and has_live_leader(raft):
         _report_suspected_leader(raft, sender)
-        raft.candidacy.ignored_pre_votes[sender] = IgnoredPreVote(raft.now, message, raft.sender_store)
+        raft.candidacy.ignored_pre_votes[sender] = IgnoredPreVote(raft.now, message, raft.sender_directory)
         return
     can_vote = message.term > raft.term or raft.vote == sender or (raft.vote == 0 and raft.leader == 0)
     if can_vote and _is_up_to_date(raft, message):
         candidacy = raft.candidacy
-        if not stores.is_on_record(raft, sender, raft.sender_store):
+        if not directories.is_on_record(raft, sender, raft.sender_directory):
             # A sender whose data directory is not registered needs every vote to win, so do not delay our campaign for
             # that sender.
             pass
@@ -346,7 +346,7 @@ def on_pre_vote_reply(raft: Raft, sender: NodeId, message: PreVoteReply) -> None
     if message.granted and message.term != raft.term + 1:
         # This is a stale reply from an earlier campaign.
         return
-    raft.candidacy.record_vote(sender, raft.sender_store, message.granted)
+    raft.candidacy.record_vote(sender, raft.sender_directory, message.granted)
     _decide_pre_vote(raft)
 
 
@@ -380,8 +380,8 @@ def on_vote_reply(raft: Raft, sender: NodeId, message: VoteReply) -> None:
     if raft.role is Role.CANDIDATE:
         candidacy = raft.candidacy
         # Count only a voter's first reply, unless a later reply comes from a different data directory.
-        if sender not in candidacy.votes or candidacy.stores[sender] != raft.sender_store:
-            candidacy.record_vote(sender, raft.sender_store, message.granted)
+        if sender not in candidacy.votes or candidacy.directories[sender] != raft.sender_directory:
+            candidacy.record_vote(sender, raft.sender_directory, message.granted)
         _decide_vote(raft)
 
 
@@ -409,11 +409,11 @@ def leader_campaigns(raft: Raft) -> None:
 
     Such a request for a later term shows that the leader has stepped down.
     """
-    store = raft.sender_store
+    directory = raft.sender_directory
     # A request from a copy of the leader's data directory does not prove that the real leader has stepped down.
-    if stores.is_on_record(raft, raft.leader, store):
+    if directories.is_on_record(raft, raft.leader, directory):
         _abandon_leader(raft, raft.leader)
-        raft.sender_store = store
+        raft.sender_directory = directory
 
 
 def _abandon_leader(raft: Raft, leader: NodeId) -> None:
@@ -423,9 +423,9 @@ def _abandon_leader(raft: Raft, leader: NodeId) -> None:
     raft.set_leader(0)
     _schedule_by_rank(raft, leader)
     # Process the pre-votes that were ignored while the leader seemed alive, as if they had just arrived.
-    for sender, (tick, request, store) in ignored_pre_votes.items():
+    for sender, (tick, request, directory) in ignored_pre_votes.items():
         if sender != leader and raft.now - tick < raft.config.election_ticks and request.term > raft.term:
-            raft.sender_store = store  # `on_pre_vote` reads this attribute
+            raft.sender_directory = directory  # `on_pre_vote` reads this attribute
             on_pre_vote(raft, sender, request)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftkv.raft import automatic_changes, stores, transfer
+from raftkv.raft import automatic_changes, directories, transfer
 from raftkv.raft.election_timeout import RECURRING_HEARTBEATS
 
 if TYPE_CHECKING:
@@ -67,4 +67,4 @@ def _quorum_active(raft: Raft) -> bool:
     # active nodes form a quorum. It does not count a voter whose data directory was replaced.
     active_flags = {peer: int(progress.last_reply_tick > cutoff_tick) for peer, progress in raft.progress.items()}
     own_flag = 1
-    return stores.value_reached_by_quorum(raft, own_flag, active_flags) == 1
+    return directories.value_reached_by_quorum(raft, own_flag, active_flags) == 1

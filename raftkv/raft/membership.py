@@ -9,9 +9,9 @@ A leader has at most one unapplied change at a time. It must commit an entry in 
 `conf_changes` has the rules for *conf states* (the sets of voters and learners). `automatic_changes` has the changes
 that a leader proposes by itself.
 
-The conf state also registers each voter's data directory (its *store*), in `conf.stores`. A voter is `on_record` while
-it uses the registered data directory, and not a wiped or copied one. Otherwise its votes and acknowledgements do not
-count (see the module `stores`).
+The conf state also registers each voter's data directory in `conf.directories`. A voter is `on_record`
+while it uses the registered data directory, and not a wiped or copied one. Otherwise its votes and acknowledgements do
+not count (see the module `directories`).
 
 If one of two voters is removed, and the other stops before it learns that the removal is committed, it restarts with
 both as voters. It then needs the removed node's vote to become the leader, so the operator must keep that node's data
@@ -26,7 +26,7 @@ import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftkv.raft import conf_changes, quorum, replication, stores, transfer
+from raftkv.raft import conf_changes, directories, quorum, replication, transfer
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange
 from raftkv.raft.progress import Inflights, Progress
 from raftkv.raft.types import ConfChange, ConfState, Entry, EntryKind, NodeId, Role, ids_text
@@ -53,9 +53,9 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
     # because it carries `cloned_election_context`.
     if raft.cloned_election:
         raise ConfChangePending("the copied data directories are not registered yet")
-    if raft.conf.stores and change.changes:
+    if raft.conf.directories and change.changes:
         # The change adds or removes members. Attach up-to-date records of the voters' data directories to it.
-        change = replace(change, stores=stores.records_for_change(raft, change))
+        change = replace(change, directories=directories.records_for_change(raft, change))
     new_conf = conf_changes.conf_after(raft.conf, change)
     if raft.config.strict_conf_change and change.changes:
         _require_enough_active(raft, new_conf)
@@ -158,7 +158,7 @@ def apply(raft: Raft, entry: Entry) -> ConfState:
 def switch_to_conf(raft: Raft, conf: ConfState) -> None:
     """Put `conf` into effect. A leader also updates its progress table, and steps down if it can no longer lead."""
     raft.conf = conf
-    stores.conf_changed(raft)
+    directories.conf_changed(raft)
     voters, outgoing, learners = map(ids_text, (conf.voters, conf.outgoing, conf.learners))
     raft.event("conf_changed", detail=f"voters={voters} outgoing={outgoing} learners={learners}")
     if raft.role is not Role.LEADER:
@@ -194,6 +194,6 @@ def sync_progress(raft: Raft) -> None:
             member_progress = Progress(raft.log.last + 1, raft.now, inflights)
             # If the cluster registers data directories, the member's acknowledgements do not count until the member has
             # reported its data directory.
-            member_progress.on_record = not raft.conf.stores
+            member_progress.on_record = not raft.conf.directories
         progress[member] = member_progress
     raft.progress = progress

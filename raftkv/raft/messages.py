@@ -134,8 +134,8 @@ class Heartbeat:
     notice*: the leader sends it as soon as the commit index has advanced, and expects no reply. Most heartbeats of an
     idle leader have token 0 too (see `raftkv.raft.quiet`).
 
-    `verdict` is a `raftkv.raft.room.Verdict`, which tells the follower whether enough disks have free space for writes.
-    The follower ignores `verdict` if `token` is 0.
+    `verdict` is a `raftkv.raft.room.SpaceVerdict`, which tells the follower whether enough disks have free space for
+    writes. The follower ignores `verdict` if `token` is 0.
     """
 
     term: Term

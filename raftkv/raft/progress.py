@@ -19,7 +19,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 
-from raftkv.raft.types import UNKNOWN_STORE, Index
+from raftkv.raft.types import UNKNOWN_DIRECTORY, Index
 
 
 class ProgressState(enum.Enum):
@@ -77,6 +77,7 @@ class Progress:
         "acked_token",
         "commit_sent",
         "commit_to_announce",
+        "directory",
         "inflights",
         "last_reply_tick",
         "match",
@@ -86,7 +87,6 @@ class Progress:
         "pending_snapshot",
         "rejections_of_acked",
         "state",
-        "store",
         "wants_commit_notice",
     )
 
@@ -116,8 +116,8 @@ class Progress:
         # The sequence number of the latest heartbeat round to which the follower has replied.
         self.acked_token = 0
         # The identity of the follower's data directory.
-        self.store = UNKNOWN_STORE
-        # True if the membership registers `store` as this follower's data directory. Otherwise the follower's
+        self.directory = UNKNOWN_DIRECTORY
+        # True if the membership registers `directory` as this follower's data directory. Otherwise the follower's
         # acknowledgements do not count.
         self.on_record = True
 
@@ -177,7 +177,7 @@ class Progress:
         """Handle the rejection of an append. Return whether to probe again immediately.
 
         `match` never decreases, because acknowledged entries are on the follower's disk. (If a follower has lost its
-        disk, the leader creates a new `Progress`; see `raftkv.raft.stores`.)
+        disk, the leader creates a new `Progress`; see `raftkv.raft.directories`.)
 
         Args:
             index: the `prev_index` of the rejected append.

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from raftkv.raft import stores
+from raftkv.raft import directories
 from raftkv.raft.errors import NoLeader
 from raftkv.raft.messages import ReadIndex, ReadIndexReply
 from raftkv.raft.types import Index, NodeId, Role
@@ -125,7 +125,7 @@ class ReadIndexQueue:
         # Find the latest heartbeat round (`token`) to which a quorum has replied. The leader counts as having replied
         # to its own latest round. A voter whose data directory was replaced has forgotten its votes, so it does not
         # count.
-        quorum_token = stores.value_reached_by_quorum(raft, raft.heartbeat_token, tokens)
+        quorum_token = directories.value_reached_by_quorum(raft, raft.heartbeat_token, tokens)
         while self._rounds and self._rounds[0].token <= quorum_token:
             confirmed_round = self._rounds.popleft()
             for origin, context in confirmed_round.reads:

@@ -7,8 +7,8 @@ message, and all followers with the same `next` index share one message object.
 To save work, the leader may send an entry to a minimal majority first and skip the other followers for a tick. This is
 *thrifty replication*, and `raft.thrifty` selects the followers.
 
-A follower whose data directory was replaced may lack entries that it has acknowledged. The `stores` module therefore
-ignores the acknowledgements of such a follower.
+A follower whose data directory was replaced may lack entries that it has acknowledged. The `directories` module
+therefore ignores the acknowledgements of such a follower.
 
 Each heartbeat round has a sequence number, its *token*. A heartbeat with token 0 is a *commit notice*, which only
 announces the commit index and needs no reply.
@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from raftkv.raft import quiet, stores, transfer
+from raftkv.raft import directories, quiet, transfer
 from raftkv.raft.log import entry_bytes
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from raftkv.raft.progress import Progress, ProgressState
@@ -77,7 +77,7 @@ def send_append(
     """
     if progress.paused or progress.state is ProgressState.SNAPSHOT:
         return False
-    if progress.next == 1 and progress.store.id in raft.stores_needing_snapshot:
+    if progress.next == 1 and progress.directory.id in raft.directories_needing_snapshot:
         # The peer's data directory lacks the cluster's initial membership. No log entry holds that membership, so the
         # peer needs a snapshot.
         return _send_snapshot(raft, peer, progress)
@@ -177,7 +177,7 @@ def maybe_commit(raft: Raft) -> bool:
     log = raft.log
     matches = {peer: progress.match for peer, progress in raft.progress.items()}
     # The leader's own match index is `log.stable`, the last entry that is durable on its disk.
-    index = stores.value_reached_by_quorum(raft, log.stable, matches)
+    index = directories.value_reached_by_quorum(raft, log.stable, matches)
     # `copies_needed` is set only in a new cluster that has a single voter so far. An entry then commits only when that
     # many nodes have it, counting learners, so that the entry does not depend on one disk.
     if raft.conf.copies_needed:
@@ -203,7 +203,7 @@ def maybe_commit(raft: Raft) -> bool:
 def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
     """Handle a follower's acknowledgement or rejection of an append."""
     # The result is None unless this node leads and `sender` is a member.
-    progress = stores.progress_of_sender(raft, sender)
+    progress = directories.progress_of_sender(raft, sender)
     if progress is None:
         return
     log = raft.log
@@ -218,7 +218,7 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
             send_append(raft, sender, progress, even_empty=True)
         elif progress.rejections_of_acked >= REJECTIONS_OF_ACKED_MAX:
             # Acknowledged entries are gone, perhaps because the follower was restored from an old copy. Resend them.
-            stores.reset_progress(raft, sender, progress.store)
+            directories.reset_progress(raft, sender, progress.directory)
         return
     if not 0 <= message.index <= log.last:
         detail = f"acknowledges index {message.index}, but the log ends at {log.last}"
@@ -246,7 +246,7 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
 
 def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> None:
     """Handle a follower's heartbeat reply or its request for commit notices."""
-    progress = stores.progress_of_sender(raft, sender)
+    progress = directories.progress_of_sender(raft, sender)
     if progress is None:
         return
     progress.last_reply_tick = raft.now

@@ -3,8 +3,8 @@
 *Room* is free disk space. A node *has room* if its disk has enough free space for writes, and is *short* otherwise. A
 follower's *backlog* is the entries that it has not received yet.
 
-Followers report their `Space` in heartbeat replies, and the leader responds with a `Verdict` in its heartbeats. The
-*verdict* tells a follower whether enough disks have room for writes, and whether the follower still gets entries.
+Followers report their `Space` in heartbeat replies, and the leader responds with a `SpaceVerdict` in its heartbeats.
+The *verdict* tells a follower whether enough disks have room for writes, and whether the follower still gets entries.
 
 - While a majority has room, the leader *leaves out* the short followers: it sends them neither entries nor snapshots.
   They still vote, confirm reads, and acknowledge what they have stored.
@@ -29,11 +29,11 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.raft import quorum, replication, stores, transfer
+from raftkv.raft import directories, quorum, replication, transfer
 from raftkv.raft.log import entry_bytes
 from raftkv.raft.messages import HeartbeatReply
 from raftkv.raft.progress import ProgressState
-from raftkv.raft.types import UNKNOWN_STORE, Index, NodeId, Role
+from raftkv.raft.types import UNKNOWN_DIRECTORY, Index, NodeId, Role
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
@@ -83,7 +83,7 @@ class Capacity(NamedTuple):
 UNREPORTED = Capacity()
 
 
-class Verdict(enum.IntEnum):
+class SpaceVerdict(enum.IntEnum):
     """The leader's decision on whether full disks stop writes, as sent to one follower. The numbers are
     sent to peers.
     """
@@ -157,8 +157,8 @@ class Room:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self.own = Space.AMPLE
-        self.verdict: int = Verdict.NONE
-        """The latest `Verdict` that this node has received from the leader. On the leader itself, this is LACKING,
+        self.verdict: int = SpaceVerdict.NONE
+        """The latest `SpaceVerdict` that this node has received from the leader. On the leader itself, this is LACKING,
         WAITING or NONE.
         """
         self.has_alarm = False
@@ -166,7 +166,7 @@ class Room:
         self.snapshot_bytes = 0
         """The size of a snapshot of this node's data. The server keeps this field up to date."""
         self._capacity = UNREPORTED
-        # The tick since which this follower has waited for the leader's `Verdict`. The wait starts when the disk
+        # The tick since which this follower has waited for the leader's `SpaceVerdict`. The wait starts when the disk
         # becomes full, and again when the leader changes.
         self._reported_at = 0
 
@@ -179,7 +179,7 @@ class Room:
         # The progress of bringing each follower with a full disk up to date.
         self._catch_ups: dict[NodeId, _CatchUp] = {}
         # The followers with full disks that get their missing entries, because the deletes among those entries should
-        # free enough space. Their `Verdict` stays LEFT_OUT, so they remain out of service.
+        # free enough space. Their `SpaceVerdict` stays LEFT_OUT, so they remain out of service.
         self._relieved: frozenset[NodeId] = frozenset()
         # The tick at which writes were stopped for lack of space, and a measurement of the entries appended since then.
         self._wait: tuple[int, _Backlog] | None = None
@@ -198,37 +198,37 @@ class Room:
 
         The node's data is then stale, and the node does not learn the results of the commands that it submits.
         """
-        return self.verdict == Verdict.LEFT_OUT and self.own >= Space.SHORT
+        return self.verdict == SpaceVerdict.LEFT_OUT and self.own >= Space.SHORT
 
     @property
     def is_lacking(self) -> bool:
         """Whether the writes that need disk space must stop, because too few disks have free space."""
         raft = self._raft
-        if self.verdict == Verdict.NONE and self.own >= Space.SHORT and raft.leader not in (0, raft.node_id):
-            # A leader that sends no `Verdict` within an election timeout runs an older version. It would keep sending
-            # entries to this full disk, so writes must stop.
+        if self.verdict == SpaceVerdict.NONE and self.own >= Space.SHORT and raft.leader not in (0, raft.node_id):
+            # A leader that sends no `SpaceVerdict` within an election timeout runs an older version. It would keep
+            # sending entries to this full disk, so writes must stop.
             return raft.now - self._reported_at >= raft.config.election_ticks
-        return self.verdict == Verdict.LACKING
+        return self.verdict == SpaceVerdict.LACKING
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the writes that need disk space must wait until the leader sends another `Verdict`."""
-        return self.verdict == Verdict.WAITING
+        """Whether the writes that need disk space must wait until the leader sends another `SpaceVerdict`."""
+        return self.verdict == SpaceVerdict.WAITING
 
     @property
     def is_enough(self) -> bool:
         """Whether enough disks have free space for writes to continue, as far as this node knows."""
-        if not self._raft.leader or self.verdict in (Verdict.LACKING, Verdict.WAITING):
+        if not self._raft.leader or self.verdict in (SpaceVerdict.LACKING, SpaceVerdict.WAITING):
             return False
-        return self.own < Space.SHORT or self.verdict != Verdict.NONE
+        return self.own < Space.SHORT or self.verdict != SpaceVerdict.NONE
 
     def verdict_for(self, peer: NodeId) -> int:
-        """Return the `Verdict` on free disk space that the leader's next heartbeat to `peer` carries."""
+        """Return the `SpaceVerdict` on free disk space that the leader's next heartbeat to `peer` carries."""
         if not self._peers:
             return self.verdict
         if peer in self.left_out or peer in self._relieved:
-            return Verdict.LEFT_OUT
-        return self.verdict or (Verdict.ENOUGH if self._peers.get(peer, 0) >= Space.SHORT else Verdict.NONE)
+            return SpaceVerdict.LEFT_OUT
+        return self.verdict or (SpaceVerdict.ENOUGH if self._peers.get(peer, 0) >= Space.SHORT else SpaceVerdict.NONE)
 
     # Inputs: calls from the Raft core and the server.
 
@@ -257,7 +257,7 @@ class Room:
         self._due_index = self._next_due_index = self._next_sample_at = self._next_transfer_at = 0
         self._reported_at = raft.now
         if raft.role is Role.LEADER:
-            self.verdict = Verdict.NONE
+            self.verdict = SpaceVerdict.NONE
         elif self.own:
             self._announce()
 
@@ -344,9 +344,11 @@ class Room:
         if is_lacking:
             # raftkv 0.6.0 takes WAITING to mean that there is enough free space, and would clear its NOSPACE alarm. So
             # the leader does not send WAITING during an alarm.
-            verdict = Verdict.WAITING if self._expects_majority(short) and not self.has_alarm else Verdict.LACKING
+            verdict = (
+                SpaceVerdict.WAITING if self._expects_majority(short) and not self.has_alarm else SpaceVerdict.LACKING
+            )
         else:
-            verdict = Verdict.NONE
+            verdict = SpaceVerdict.NONE
             self._wait = None
         if (left_out, relieved, verdict) != (self.left_out, self._relieved, self.verdict):
             self._tell_followers()
@@ -374,7 +376,8 @@ class Room:
 
     def _tell_followers(self) -> None:
         self._raft.heartbeat_due = True
-        # Force a normal heartbeat round, because the heartbeats of an idle leader (see `quiet`) carry no `Verdict`.
+        # Force a normal heartbeat round, because the heartbeats of an idle leader (see `quiet`) carry no
+        # `SpaceVerdict`.
         self._raft.last_full_round = (0, 0)
 
     def _short_peers(self) -> frozenset[NodeId]:
@@ -469,12 +472,12 @@ class Room:
         if raft.conf.copies_needed:
             return False
         flags = {peer: peer not in peers and self._keeps_up(peer) for peer in raft.progress}
-        if stores.value_reached_by_quorum(raft, counts_itself, flags):
+        if directories.value_reached_by_quorum(raft, counts_itself, flags):
             return True
         # The leader does not know a voter's data directory before the voter's first reply, so `on_record` may still be
         # False. A new leader counts such a voter for one election timeout.
         expected = {
-            peer: flags[peer] and (progress.on_record or progress.store == UNKNOWN_STORE)
+            peer: flags[peer] and (progress.on_record or progress.directory == UNKNOWN_DIRECTORY)
             for peer, progress in raft.progress.items()
         }
         return quorum.has_quorum(raft.conf, {**expected, raft.node_id: counts_itself and raft.on_record})

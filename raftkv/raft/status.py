@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftkv.raft.types import ConfState, Index, NodeId, Role, Store, Term
+from raftkv.raft.types import ConfState, DirectoryIdentity, Index, NodeId, Role, Term
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
@@ -29,10 +29,10 @@ class ProgressStatus:
     active: bool
     """Whether the follower has responded within the last election timeout."""
     learner: bool
-    store: Store
+    directory: DirectoryIdentity
     """The identity of the follower's data directory."""
     on_record: bool
-    """Whether the membership lists `store`. If not, the follower's votes and acknowledgements do not count."""
+    """Whether the membership lists `directory`. If not, the follower's votes and acknowledgements do not count."""
     is_left_out: bool = False
     """Whether the follower gets no entries, because its disk is full."""
 
@@ -81,7 +81,7 @@ def status_of(raft: Raft) -> RaftStatus:
             pending_snapshot=follower.pending_snapshot,
             active=raft.now - follower.last_reply_tick < raft.config.election_ticks,
             learner=not raft.conf.is_voter(peer),
-            store=follower.store,
+            directory=follower.directory,
             on_record=follower.on_record,
             is_left_out=peer in raft.room.left_out,
         )

@@ -23,8 +23,8 @@ NodeId = int
 
 Index = int
 Term = int
-StoreId = int
-"""The id of a data directory: 1 .. 2^64-1, drawn at random; 0 means "unknown". See `Store`."""
+DirectoryId = int
+"""The id of a data directory: 1 .. 2^64-1, drawn at random; 0 means "unknown". See `DirectoryIdentity`."""
 
 NODE_ID_MAX = (1 << 64) - 1
 
@@ -103,10 +103,10 @@ TERM_STARTS_MAX = 256
 then tell whether another node's committed entry was ever part of its log."""
 
 ORIGINS_MAX = 16
-"""The maximum number of earlier ids kept for a data directory (see `Store`). The oldest ids are dropped."""
+"""The maximum number of earlier ids kept for a data directory (see `DirectoryIdentity`). The oldest ids are dropped."""
 
 
-class Store(NamedTuple):
+class DirectoryIdentity(NamedTuple):
     """The identity of one data directory.
 
     A data directory holds a node's votes and acknowledged entries. A copy of the directory, such as a restored
@@ -114,24 +114,24 @@ class Store(NamedTuple):
     gets a new id. In both cases, the old id is kept in `origins`.
     """
 
-    id: StoreId = 0
-    origins: tuple[StoreId, ...] = ()
+    id: DirectoryId = 0
+    origins: tuple[DirectoryId, ...] = ()
     """Earlier ids, the latest first; at most `ORIGINS_MAX`."""
 
-    def renewed(self, store_id: StoreId) -> Store:
-        """Return a copy with the id `store_id`, and with the current id prepended to `origins`."""
-        return Store(store_id, (self.id, *self.origins)[:ORIGINS_MAX])
+    def renewed(self, directory_id: DirectoryId) -> DirectoryIdentity:
+        """Return a copy with the id `directory_id`, and with the current id prepended to `origins`."""
+        return DirectoryIdentity(directory_id, (self.id, *self.origins)[:ORIGINS_MAX])
 
 
-UNKNOWN_STORE = Store()
+UNKNOWN_DIRECTORY = DirectoryIdentity()
 """The placeholder for the data directory of a node that runs an older version and so does not identify it."""
 
 
-class StoreRecord(NamedTuple):
+class DirectoryRecord(NamedTuple):
     """The data directory that a voter uses, as recorded in the conf state."""
 
     node: NodeId
-    store: StoreId
+    directory: DirectoryId
     last: Index
     """A log index that the data directory had reached when the record was made. If its log is shorter now, the
     directory has lost entries.
@@ -144,16 +144,16 @@ class Promise(NamedTuple):
     The directory must never fall behind them.
     """
 
-    store: StoreId = 0
+    directory: DirectoryId = 0
     term: Term = 0
     last: Index = 0
     """The index of the last committed entry that the data directory has acknowledged."""
 
-    def is_broken_by(self, store: Store, term: Term, last: Index) -> bool:
-        """Return whether `store` is the data directory described here, and its `term` or `last` index has fallen
+    def is_broken_by(self, directory: DirectoryIdentity, term: Term, last: Index) -> bool:
+        """Return whether `directory` is the data directory described here, and its `term` or `last` index has fallen
         behind.
         """
-        return self.store == store.id and (term < self.term or last < self.last)
+        return self.directory == directory.id and (term < self.term or last < self.last)
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ class ConfState:
     - A learner is in neither `voters` nor `outgoing`.
     - `learners_next` is a subset of `outgoing`.
     - Each node in `joining` is also in `learners` or `learners_next`.
-    - `stores` is either empty or has a record for every node in `voters` and `outgoing`.
+    - `directories` is either empty or has a record for every node in `voters` and `outgoing`.
     """
 
     voters: tuple[NodeId, ...]
@@ -180,7 +180,7 @@ class ConfState:
     """Whether the leader leaves the joint conf state automatically."""
     joining: tuple[NodeId, ...] = ()
     """Learners that are promoted to voters automatically once they have caught up."""
-    stores: tuple[StoreRecord, ...] = ()
+    directories: tuple[DirectoryRecord, ...] = ()
     """The registered data directory of each voter. If a voter uses a different directory, its votes and
     acknowledgements are ignored. The tuple is empty while the cluster is being formed, or if an older version formed
     the cluster. If the tuple is empty, every data directory is accepted.
@@ -243,13 +243,13 @@ class ConfChangeKind(enum.IntEnum):
     """
 
 
-# This format encodes the number of changes, or the number of store records.
+# This format encodes the number of changes, or the number of directory records.
 _CHANGE_COUNT = struct.Struct(">H")
 _CHANGE = struct.Struct(">BQ")  # kind, node
-# This format encodes the fields of a `StoreRecord`.
-_STORE = struct.Struct(">QQQ")
-# This bit of the change count means that a list of `StoreRecord` values follows.
-_WITH_STORES = 1 << 15
+# This format encodes the fields of a `DirectoryRecord`.
+_DIRECTORY_RECORD = struct.Struct(">QQQ")
+# This bit of the change count means that a list of `DirectoryRecord` values follows.
+_WITH_DIRECTORIES = 1 << 15
 CHANGES_MAX = 64
 """How many nodes one `ConfChange` may name; decoding fails if there are more."""
 
@@ -263,23 +263,23 @@ class ConfChange:
     - several: the cluster enters a joint conf state, which the leader leaves automatically. As an exception, the very
       first change of a new cluster takes effect directly (see `raftkv.raft.automatic_changes`).
     - one: the change takes effect directly.
-    - none: if there are `stores`, they replace the records of the voters' data directories. Otherwise the cluster
+    - none: if there are `directories`, they replace the records of the voters' data directories. Otherwise the cluster
       leaves the joint conf state.
     """
 
     changes: tuple[tuple[ConfChangeKind, NodeId], ...] = ()
     context: bytes = b""
     """Opaque data from the proposer, which Raft does not interpret."""
-    stores: tuple[StoreRecord, ...] = ()
+    directories: tuple[DirectoryRecord, ...] = ()
     """The data directories to register for the voters."""
 
     def encode(self) -> bytes:
         """Serialize this change as the data of a CONF_CHANGE entry."""
-        parts = [_CHANGE_COUNT.pack(len(self.changes) | (_WITH_STORES if self.stores else 0))]
+        parts = [_CHANGE_COUNT.pack(len(self.changes) | (_WITH_DIRECTORIES if self.directories else 0))]
         parts.extend(_CHANGE.pack(kind, node) for kind, node in self.changes)
-        if self.stores:
-            parts.append(_CHANGE_COUNT.pack(len(self.stores)))
-            parts.extend(_STORE.pack(*record) for record in self.stores)
+        if self.directories:
+            parts.append(_CHANGE_COUNT.pack(len(self.directories)))
+            parts.extend(_DIRECTORY_RECORD.pack(*record) for record in self.directories)
         parts.append(self.context)
         return b"".join(parts)
 
@@ -292,8 +292,8 @@ class ConfChange:
         """
         try:
             (count,) = _CHANGE_COUNT.unpack_from(data)
-            with_stores = count & _WITH_STORES
-            count = count & ~_WITH_STORES
+            with_directories = count & _WITH_DIRECTORIES
+            count = count & ~_WITH_DIRECTORIES
             if count > CHANGES_MAX:
                 raise ValueError(f"{count} changes in one entry, but at most {CHANGES_MAX} are allowed")
             changes = []
@@ -302,16 +302,16 @@ class ConfChange:
                 kind, node = _CHANGE.unpack_from(data, offset)
                 changes.append((ConfChangeKind(kind), node))
                 offset += _CHANGE.size
-            stores = []
-            if with_stores:
+            directories = []
+            if with_directories:
                 (count,) = _CHANGE_COUNT.unpack_from(data, offset)
                 offset += _CHANGE_COUNT.size
                 for _ in range(count):
-                    stores.append(StoreRecord(*_STORE.unpack_from(data, offset)))
-                    offset += _STORE.size
+                    directories.append(DirectoryRecord(*_DIRECTORY_RECORD.unpack_from(data, offset)))
+                    offset += _DIRECTORY_RECORD.size
         except struct.error as error:
             raise ValueError(f"not a conf change: {error}") from error
-        return cls(tuple(changes), data[offset:], tuple(stores))
+        return cls(tuple(changes), data[offset:], tuple(directories))
 
 
 class Compacted(LookupError, SafeToLog):

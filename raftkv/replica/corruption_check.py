@@ -218,7 +218,7 @@ class CorruptionCheckHost(Protocol):
         """Return the voters that still use the data directory that the cluster has registered for them."""
         ...
 
-    def has_store_records(self) -> bool:
+    def has_directory_records(self) -> bool:
         """Return whether the membership registers each voter's data directory.
 
         If so, all members support alarms that affect only one replica.
@@ -456,7 +456,7 @@ class CorruptionCheck:
     def _advance_repairs(self, finding: Finding) -> Collection[NodeId]:
         """Raise and clear CORRUPT alarms. Return the members that may now set their data aside to be repaired."""
         host = self._host
-        if not host.has_store_records():
+        if not host.has_directory_records():
             # In a cluster that registers no data directories, the wrong members keep their data, so they need not be
             # repaired one at a time.
             return finding.wrong

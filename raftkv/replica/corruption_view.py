@@ -56,12 +56,12 @@ class RaftView:
             if (raft.on_record if voter == self.node_id else voter in raft.progress and raft.progress[voter].on_record)
         ]
 
-    def has_store_records(self) -> bool:
+    def has_directory_records(self) -> bool:
         """Return whether the membership registers each voter's data directory.
 
         Older versions created clusters without these registrations.
         """
-        return bool(self._raft.store_records)
+        return bool(self._raft.directory_records)
 
     def active_members(self) -> Collection[NodeId]:
         """Return this node and the peers that have replied within the last election timeout.
@@ -103,4 +103,4 @@ class RaftView:
         cluster then ignores votes from the new directory. Otherwise, the node keeps its data until an operator
         intervenes.
         """
-        return bool(self._raft.store_records)
+        return bool(self._raft.directory_records)

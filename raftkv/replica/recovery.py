@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raftkv.raft import quorum
-from raftkv.raft.types import ConfState, Index, NodeId, StoreId, Term
+from raftkv.raft.types import ConfState, DirectoryId, Index, NodeId, Term
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -18,9 +18,9 @@ class SurvivorFacts:
 
     cluster: int = 0
     node: NodeId = 0
-    history: int = 0
+    lineage: int = 0
     """The id of the bootstrap, restore or recovery that the data stems from; 0 if unknown."""
-    store: StoreId = 0
+    directory: DirectoryId = 0
     """The directory ID with which a node would vote from this directory.
 
     It is 0 if the node would draw a new ID, as it does for a copied directory.
@@ -49,7 +49,7 @@ def find_conflict(survivors: Sequence[SurvivorFacts]) -> Conflict | None:
             if survivor.cluster != earlier.cluster:
                 return Conflict("cluster", position, other)
             # If two logs belong to different lineages, their terms and indexes do not show which log has more writes.
-            if survivor.history and earlier.history and survivor.history != earlier.history:
+            if survivor.lineage and earlier.lineage and survivor.lineage != earlier.lineage:
                 return Conflict("history", position, other)
     return None
 
@@ -70,8 +70,8 @@ def is_on_record(survivor: SurvivorFacts, conf: ConfState) -> bool:
     A log in format 2 has no registrations, so a directory with such a log never qualifies.
     """
     return not survivor.is_damaged and any(
-        (record.node, record.store) == (survivor.node, survivor.store) and survivor.last_index >= record.last
-        for record in conf.stores
+        (record.node, record.directory) == (survivor.node, survivor.directory) and survivor.last_index >= record.last
+        for record in conf.directories
     )
 
 

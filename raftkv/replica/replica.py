@@ -31,7 +31,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.errors import NoLeader
 from raftkv.raft.messages import Message
 from raftkv.raft.ready import Ready
-from raftkv.raft.types import UNKNOWN_STORE, Entry, EntryKind, NodeId, Role, SnapshotMeta, Store
+from raftkv.raft.types import UNKNOWN_DIRECTORY, DirectoryIdentity, Entry, EntryKind, NodeId, Role, SnapshotMeta
 from raftkv.replica.effects import Answers, Apply, Effects, Forward, PeerMessage, Persist
 from raftkv.replica.proposals import ForwardFilter, PendingCommand, Proposals
 from raftkv.replica.reads import PendingRead, PendingReads
@@ -174,7 +174,7 @@ class Replica:
         """Whether a leader-only command has been submitted, but is not in the log yet."""
         return bool(self._proposals.leader_only_queue)
 
-    def receive(self, sender: NodeId, message: PeerMessage, store: Store = UNKNOWN_STORE) -> None:
+    def receive(self, sender: NodeId, message: PeerMessage, directory: DirectoryIdentity = UNKNOWN_DIRECTORY) -> None:
         """Handle a message from a peer. Never raises, whatever the message contains.
 
         Args:
@@ -183,7 +183,7 @@ class Replica:
         if isinstance(message, Forward):
             self._receive_forward(sender, message)
         else:
-            self.raft.step(sender, message, store)
+            self.raft.step(sender, message, directory)
 
     def tick(self) -> None:
         """Advance the logical clock by one tick."""

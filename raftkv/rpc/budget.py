@@ -1,4 +1,4 @@
-"""`Budget` limits how much work may start in one event-loop iteration.
+"""`IterationBudget` limits how much work may start in one event-loop iteration.
 
 Work beyond the budget waits for a later iteration, in FIFO order. The owner of a budget chooses the unit of cost.
 """
@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 
 
-class Budget:
+class IterationBudget:
     """An allowance of work per event-loop iteration.
 
     Work of any cost may start while the balance is positive. Later iterations pay off a negative balance.

@@ -8,8 +8,8 @@ Header blocks must reach the h2 library in their original order, because each bl
 start in order. Only a header block that opens a call and fits into one frame can be held. Before the connection
 processes any other block, such as request trailers, it releases all its held calls.
 
-A `Budget` counts the work that may still start in this iteration, in abstract *units*. If more units are spent than the
-budget has, the excess is deducted in later iterations.
+An `IterationBudget` counts the work that may still start in this iteration, in abstract *units*. If more units are
+spent than the budget has, the excess is deducted in later iterations.
 
 Some methods have an *overload check*. It rejects a call on arrival if the node has too many requests in flight.
 """
@@ -22,7 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.rpc.trailers import LIMIT_TRAILER
 
 UNITS_PER_ITERATION: Final = 960
@@ -59,8 +59,8 @@ class CallBudgets:
     """The budgets for new calls, shared by all connections of a server."""
 
     def __init__(self) -> None:
-        self.shared = Budget(UNITS_PER_ITERATION)
-        self.reserve = Budget(RESERVE_PER_ITERATION)
+        self.shared = IterationBudget(UNITS_PER_ITERATION)
+        self.reserve = IterationBudget(RESERVE_PER_ITERATION)
         """An extra budget for connections without held calls, so that a quiet client does not wait behind busy ones."""
         # The monotonic time at which the token bucket for rejections will be full again.
         self._bucket_full_at = 0.0

@@ -131,7 +131,12 @@ class Node:
         # node from earlier runs.
         incarnation = environment.random.getrandbits(63) | 1
         self.raft = raft = Raft(
-            node_id, raft_config(config), storage.log, machine.applied_index, Random(incarnation), storage.store
+            node_id,
+            raft_config(config),
+            storage.log,
+            machine.applied_index,
+            Random(incarnation),
+            storage.directory_identity,
         )
         # The log and the state machine must agree about the members.
         storage.check_membership(raft.conf)

@@ -15,7 +15,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, ConfState
 from raftkv.replica.admission.check import AdmissionCheck
-from raftkv.replica.admission.history import LEGACY_ID
+from raftkv.replica.admission.lineage import LEGACY_ID
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.scrub import Scrub
@@ -27,7 +27,7 @@ from raftkv.server.environment import Environment
 from raftkv.server.freshness import Freshness
 from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
-from raftkv.server.health.verdict import Verdict
+from raftkv.server.health.verdict import HealthVerdict
 from raftkv.server.observe.last_backup import LastBackup
 from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
@@ -188,7 +188,7 @@ class NodeApi:
         """
         self.on_applied: Callable[[], None] = lambda: None
         """Called after entries were applied or a snapshot has replaced the state, before any other task runs."""
-        self.on_verdict: Callable[[Verdict], None] = lambda verdict: None
+        self.on_verdict: Callable[[HealthVerdict], None] = lambda verdict: None
         """Called when the node's health verdict changes, to end the open calls that it may no longer serve."""
         self.conditions = conditions
         """Returns the conditions that currently need an operator's attention."""
@@ -227,7 +227,7 @@ class NodeApi:
         return self._tasks.stopping
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> HealthVerdict:
         """The node's current health status: whether it is ready, and which calls it must reject."""
         return self._serving_status.verdict
 
@@ -285,9 +285,9 @@ class NodeApi:
         )
 
     @property
-    def history_id(self) -> int:
+    def lineage_id(self) -> int:
         """The id of the bootstrap, restore or recovery from which the node's data descends, or 0 if that is unknown."""
-        return 0 if self._admission_check.history.id == LEGACY_ID else self._admission_check.history.id
+        return 0 if self._admission_check.lineage.id == LEGACY_ID else self._admission_check.lineage.id
 
     def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:
         """Ask the leader for a lease's remaining time. If `renew` is set, the leader renews the lease first.

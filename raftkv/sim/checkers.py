@@ -9,10 +9,10 @@ facts such as the leader of each term. It compares each step with those facts, w
 A log prefix (all entries up to an index) is identified by a number, its *prefix id*. Two prefixes have the same id if
 and only if they have the same entries.
 
-A `Store` is the identity of a node's disk, and `Store.id` (a `StoreId`) changes when the disk is replaced. A new disk
-lacks the old disk's votes and entries, so the checks track terms, votes and durable logs per (node, store id). The conf
-state (the membership) records the store of each voter in `conf.stores`. During joint consensus, `conf.outgoing` lists
-the old voters.
+A `DirectoryIdentity` is the identity of a node's disk, and `DirectoryIdentity.id` (a `DirectoryId`) changes when the
+disk is replaced. A new disk lacks the old disk's votes and entries, so the checks track terms, votes and durable logs
+per (node, directory id). The conf state (the membership) records the directory of each voter in `conf.directories`.
+During joint consensus, `conf.outgoing` lists the old voters.
 
 In violation texts, `3/7` means the entry with term 3 and index 7.
 """
@@ -23,7 +23,18 @@ from typing import Protocol
 
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import AppendReply, PreVote, PreVoteReply, VoteReply
-from raftkv.raft.types import ConfState, Entry, EntryKind, Index, LogReader, NodeId, Role, Store, StoreId, Term
+from raftkv.raft.types import (
+    ConfState,
+    DirectoryId,
+    DirectoryIdentity,
+    Entry,
+    EntryKind,
+    Index,
+    LogReader,
+    NodeId,
+    Role,
+    Term,
+)
 from raftkv.replica.effects import Forward, PeerMessage, Persist
 from raftkv.sim.disk import SimLog
 from raftkv.sim.history import InvariantViolation
@@ -39,7 +50,7 @@ class Node(Protocol):
     @property
     def id(self) -> NodeId: ...
     @property
-    def store(self) -> Store: ...
+    def directory(self) -> DirectoryIdentity: ...
     @property
     def raft(self) -> Raft: ...
     @property
@@ -84,10 +95,10 @@ class Invariants:
         self._nodes: dict[NodeId, Node] = {}
         self._tracked_logs: dict[NodeId, _TrackedLog] = {}
         self._leaders: dict[Term, NodeId] = {}  # term -> its leader
-        # Maps (voter, store id, term) to the candidate that received the vote.
-        self._votes: dict[tuple[NodeId, StoreId, Term], NodeId] = {}
-        # Maps (node, store id) to the latest term that is durable on that disk.
-        self._terms: dict[tuple[NodeId, StoreId], Term] = {}
+        # Maps (voter, directory id, term) to the candidate that received the vote.
+        self._votes: dict[tuple[NodeId, DirectoryId, Term], NodeId] = {}
+        # Maps (node, directory id) to the latest term that is durable on that disk.
+        self._terms: dict[tuple[NodeId, DirectoryId], Term] = {}
         # (prefix id, entry term, entry kind, entry data) -> id of the prefix extended by that entry
         self._prefix_id_by_content: dict[tuple[int, Term, EntryKind, bytes], int] = {}
         # The id of each known log prefix, by the index and term of its last entry.
@@ -95,7 +106,7 @@ class Invariants:
         # The ids of the committed log prefixes, by their last index.
         self._committed_prefix_ids: dict[Index, int] = {0: 0}
         # The durable logs of the disks that have been replaced.
-        self._replaced_disk_logs: dict[tuple[NodeId, StoreId], SimLog] = {}
+        self._replaced_disk_logs: dict[tuple[NodeId, DirectoryId], SimLog] = {}
         self.highest_commit_index: Index = 0
         """The highest index that a leader has committed."""
         self.applied_entries: list[Entry] = []
@@ -117,9 +128,9 @@ class Invariants:
         return min(index for index in self._confs if index > last_different_index)
 
     @property
-    def first_conf_with_stores_index(self) -> Index:
+    def first_conf_with_directories_index(self) -> Index:
         """The index of the first conf state that registers the voters' disks; 0 if there is none."""
-        return min((index for index, conf in self._confs.items() if conf.stores), default=0)
+        return min((index for index, conf in self._confs.items() if conf.directories), default=0)
 
     # Node starts and disk replacements.
 
@@ -129,13 +140,13 @@ class Invariants:
         log = node.durable
         hard_state = log.hard_state
         snapshot = log.snapshot()
-        node_and_store = node.id, node.store.id
-        if hard_state.term < self._terms.get(node_and_store, 0):
+        node_and_directory = node.id, node.directory.id
+        if hard_state.term < self._terms.get(node_and_directory, 0):
             raise InvariantViolation(
                 "R11",
-                f"node {node.id} restarts in term {hard_state.term}, but had reached {self._terms[node_and_store]}",
+                f"node {node.id} restarts in term {hard_state.term}, but had reached {self._terms[node_and_directory]}",
             )
-        vote = self._votes.get((*node_and_store, hard_state.term))
+        vote = self._votes.get((*node_and_directory, hard_state.term))
         if vote not in (None, hard_state.vote):
             raise InvariantViolation("R12", f"node {node.id} forgot its vote for {vote} in term {hard_state.term}")
         prefix_id = self._prefix_ids.get((snapshot.index, snapshot.term))
@@ -147,9 +158,9 @@ class Invariants:
         self._extend(node, log.entries(log.first_index(), log.last_index() + 1, _NO_LIMIT))
         self._tracked_logs[node.id].commit = node.raft.commit
 
-    def record_lost_disk(self, node_id: NodeId, store: StoreId, durable: SimLog) -> None:
+    def record_lost_disk(self, node_id: NodeId, directory: DirectoryId, durable: SimLog) -> None:
         """Save the log of a disk that is about to be replaced."""
-        self._replaced_disk_logs[node_id, store] = durable
+        self._replaced_disk_logs[node_id, directory] = durable
 
     # Steps of a node.
 
@@ -215,7 +226,7 @@ class Invariants:
                 "R14", f"node {node.id} sends {message} to {receiver}, but its durable term is only {durable.term}"
             )
         if isinstance(message, VoteReply) and message.granted:
-            if self._votes.setdefault((node.id, node.store.id, message.term), receiver) != receiver:
+            if self._votes.setdefault((node.id, node.directory.id, message.term), receiver) != receiver:
                 raise InvariantViolation("R12", f"node {node.id} votes twice in term {message.term}")
             if durable.term == message.term and durable.vote != receiver:
                 raise InvariantViolation("D1", f"node {node.id} grants {receiver} a vote that is not durable")
@@ -278,7 +289,7 @@ class Invariants:
             # The node still has its initial conf state, which may differ between nodes.
             return
         conf = self._confs.setdefault(machine.applied_index, node_conf)
-        if node_conf.stores and {record.node for record in node_conf.stores} != {
+        if node_conf.directories and {record.node for record in node_conf.directories} != {
             *node_conf.voters,
             *node_conf.outgoing,
         }:
@@ -292,10 +303,10 @@ class Invariants:
         """Check a finished step. The term must not decrease, and a leader must be unique and have a complete log."""
         raft = node.raft
         tracked = self._tracked_logs[node.id]
-        node_and_store = node.id, node.store.id
-        if raft.term < self._terms.get(node_and_store, 0):
+        node_and_directory = node.id, node.directory.id
+        if raft.term < self._terms.get(node_and_directory, 0):
             raise InvariantViolation("R11", f"node {node.id} went back to term {raft.term}")
-        self._terms[node_and_store] = node.durable.hard_state.term
+        self._terms[node_and_directory] = node.durable.hard_state.term
         is_leader = raft.role is Role.LEADER
         if is_leader:
             if self._leaders.setdefault(raft.term, node.id) != node.id:
@@ -347,7 +358,7 @@ class Invariants:
 
     def _check_durable(self, conf: ConfState, index: Index, term: Term) -> None:
         """Check that an entry would survive if all nodes lost power now (D1)."""
-        recorded_stores = {record.node: record.store for record in conf.stores}
+        recorded_directories = {record.node: record.directory for record in conf.directories}
         if all(_contains_entry(self._nodes[voter].durable, index, term) for voter in (*conf.voters, *conf.outgoing)):
             # All voters have the entry, so there is no need to look at replaced disks.
             return
@@ -355,9 +366,11 @@ class Invariants:
             holders = []
             for voter in voters:
                 node = self._nodes[voter]
-                store = recorded_stores.get(voter, node.store.id)
+                directory = recorded_directories.get(voter, node.directory.id)
                 # An acknowledgement still counts if the disk was replaced afterwards, so check the old disk's log.
-                log = node.durable if store == node.store.id else self._replaced_disk_logs.get((voter, store))
+                log = (
+                    node.durable if directory == node.directory.id else self._replaced_disk_logs.get((voter, directory))
+                )
                 if log is not None and _contains_entry(log, index, term):
                     holders.append(voter)
             if voters and len(holders) <= len(voters) // 2:
@@ -372,7 +385,7 @@ class Invariants:
                 raise InvariantViolation(
                     "R15", f"leader {node.id} has invalid match={progress.match}, next={progress.next} for {peer}"
                 )
-            if progress.store != self._nodes[peer].store:
+            if progress.directory != self._nodes[peer].directory:
                 # The peer's disk has been replaced, and the leader does not know that yet.
                 continue
             peer_log = self._nodes[peer].durable

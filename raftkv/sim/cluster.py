@@ -17,7 +17,7 @@ from raftkv.raft.describe import event as describe_event
 from raftkv.raft.describe import message as describe_message
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store
+from raftkv.raft.types import ConfState, DirectoryIdentity, Index, NodeId, Role, SnapshotMeta
 from raftkv.replica.effects import Apply, Forward, PeerMessage, Persist
 from raftkv.sim import operations
 from raftkv.sim.checkers import Invariants
@@ -117,7 +117,7 @@ class SimCluster:
             return []
         raft = self.nodes[leader].raft
         conf = raft.conf
-        stores = {record.node: record.store for record in conf.stores}
+        directories = {record.node: record.directory for record in conf.directories}
         is_changing = (
             conf.joint
             # `founders` is not empty while the cluster is still bootstrapping.
@@ -125,7 +125,7 @@ class SimCluster:
             # `joining` lists the learners that wait to be promoted.
             or conf.joining
             or raft.pending_conf_index > raft.log.applied
-            or any(stores.get(voter) != self.nodes[voter].store.id for voter in conf.voters)
+            or any(directories.get(voter) != self.nodes[voter].directory.id for voter in conf.voters)
         )
         return [] if is_changing else [self.nodes[member] for member in raft.conf.members()]
 
@@ -163,7 +163,7 @@ class SimCluster:
 
     def transmit(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
         """Hand a message to the network. The message has already passed the invariant checks."""
-        self.network.send(node.id, receiver, message, node.store)
+        self.network.send(node.id, receiver, message, node.directory)
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
         self.add_to_trace(f"{node.id} -> {receiver}  snapshot {meta.term}/{meta.index} begins")
@@ -301,7 +301,7 @@ class SimCluster:
     def is_up(self, node: NodeId) -> bool:
         return self.nodes[node].up
 
-    def on_message(self, sender: NodeId, receiver: NodeId, message: PeerMessage, store: Store) -> None:
+    def on_message(self, sender: NodeId, receiver: NodeId, message: PeerMessage, directory: DirectoryIdentity) -> None:
         node = self.nodes[receiver]
 
         def receive() -> None:
@@ -309,10 +309,12 @@ class SimCluster:
             # greeting. In a cluster that an older version has formed (without `founders`), the leader needs the
             # greeting to learn that a new disk requires a snapshot. In such a cluster, drop a message that precedes the
             # greeting if either node has a replacement disk.
-            has_new_disk = store.id in self.nodes[sender].new_store_ids or node.store.id in node.new_store_ids
-            is_early = has_new_disk and store.id not in node.greeted_store_ids
+            has_new_disk = (
+                directory.id in self.nodes[sender].new_directory_ids or node.directory.id in node.new_directory_ids
+            )
+            is_early = has_new_disk and directory.id not in node.greeted_directory_ids
             if self.config.has_founders or not is_early:
-                node.receive(sender, message, store)
+                node.receive(sender, message, directory)
 
         node.post_event(receive)
 
@@ -322,17 +324,17 @@ class SimCluster:
         dialer = self.nodes[node]
         peer_node = self.nodes[peer]
         raft = dialer.raft
-        store = dialer.store
+        directory = dialer.directory
         term = raft.term
         last_index = raft.log.durable
         knows_no_members = not raft.conf.members()
         promise = raft.promise_of(peer)
 
         def accept() -> None:
-            if promise.is_broken_by(peer_node.store, peer_node.raft.term, peer_node.raft.log.durable):
+            if promise.is_broken_by(peer_node.directory, peer_node.raft.term, peer_node.raft.log.durable):
                 raise InvariantViolation("D8", f"node {node} wrongly expects {promise} of the intact disk of {peer}")
-            peer_node.raft.peer_connected(node, store, term, last_index, blank=knows_no_members)
-            peer_node.greeted_store_ids.add(store.id)
+            peer_node.raft.peer_connected(node, directory, term, last_index, blank=knows_no_members)
+            peer_node.greeted_directory_ids.add(directory.id)
 
         peer_node.post_event(accept)
         dialer.post_event(lambda: dialer.connected(peer))

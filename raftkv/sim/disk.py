@@ -27,7 +27,7 @@ class SimLog:
         self.hard_state = HardState(term=0, vote=0, commit=0)
         self.state_name = "state-1"
         """The name of the state machine data that belongs to this log. Each received snapshot gets a new name."""
-        self.history = b""
+        self.lineage = b""
         self.term_starts: Sequence[TermStart] = ()
         # The index, term and conf state at the end of the compacted prefix.
         self._meta = SnapshotMeta(index=0, term=0, conf=conf)
@@ -39,7 +39,7 @@ class SimLog:
         clone.hard_state = self.hard_state
         clone.state_name = self.state_name
         clone._meta = self._meta
-        clone.history = self.history
+        clone.lineage = self.lineage
         clone.term_starts = self.term_starts
         clone._entries = list(self._entries)
         return clone

@@ -3,8 +3,8 @@
 Each run enables a random subset of the fault kinds, at random rates (swarm testing). If all kinds happened in every
 run, the cluster would seldom get far enough for a rare fault to matter.
 
-`raftkv.raft.stores` explains how the cluster registers each voter's disk (its *store*). `raftkv.raft.automatic_changes`
-explains how a cluster is formed.
+`raftkv.raft.directories` explains how the cluster registers each voter's disk.
+`raftkv.raft.automatic_changes` explains how a cluster is formed.
 """
 
 from __future__ import annotations
@@ -447,7 +447,7 @@ class Faults:
         content = f"a copy up to {image.log.last_index()}" if image else "nothing"
         self._trace(f"node {node.id} has a new disk with {content} on it")
         # The checker keeps the old disk's synced log, to verify acknowledgements that were sent before the loss.
-        self._cluster.invariants.record_lost_disk(node.id, node.store.id, node.disk.durable)
+        self._cluster.invariants.record_lost_disk(node.id, node.directory.id, node.disk.durable)
         node.replace_disk(image)
         return True
 
@@ -467,7 +467,7 @@ class Faults:
                 return False
             self._disks_lost_before_forming += 1
             return self._disks_lost_before_forming <= (len(conf.voters) - 1) // 2
-        if conf.joint or not conf.stores or self._has_pending_conf_change():
+        if conf.joint or not conf.directories or self._has_pending_conf_change():
             return False
         if node_id not in conf.voters:
             # The node may be a former voter. Allow the loss of its disk only if no current voter can ever need its vote
@@ -475,13 +475,13 @@ class Faults:
             return self._other_founder_knows_of_forming(node_id) and all(
                 self._has_committed_latest_conf(voter) for voter in conf.voters
             )
-        recorded_stores = {record.node: record.store for record in conf.stores}
-        if not all(self._has_store_records(voter) and self._knows_latest_voters(voter) for voter in conf.voters):
+        recorded_directories = {record.node: record.directory for record in conf.directories}
+        if not all(self._has_directory_records(voter) and self._knows_latest_voters(voter) for voter in conf.voters):
             return False
         if not self._other_founder_knows_of_forming(node_id):
             return False
         voters_with_lost_disk = {
-            voter for voter in conf.voters if cluster.nodes[voter].store.id != recorded_stores[voter]
+            voter for voter in conf.voters if cluster.nodes[voter].directory.id != recorded_directories[voter]
         }
         return len(voters_with_lost_disk | {node_id}) <= (len(conf.voters) - 1) // 2
 
@@ -501,18 +501,18 @@ class Faults:
         for log in [node.disk.durable for node in nodes.values()]:
             conf = history_from(log, log.snapshot().conf, log.last_index()).latest_conf
             if conf.copies_needed:
-                (record,) = conf.stores
-                if record.store not in (nodes[record.node].store.id, *nodes[record.node].store.origins):
+                (record,) = conf.directories
+                if record.directory not in (nodes[record.node].directory.id, *nodes[record.node].directory.origins):
                     return True
         return False
 
-    def _has_store_records(self, voter: NodeId) -> bool:
+    def _has_directory_records(self, voter: NodeId) -> bool:
         """Return whether a voter's synced log has the entry that first registered the voters' disks.
 
         Without this entry, the voter would count votes and acknowledgements from any disk.
         """
         node = self._cluster.nodes[voter]
-        return node.disk.durable.last_index() >= self._cluster.invariants.first_conf_with_stores_index
+        return node.disk.durable.last_index() >= self._cluster.invariants.first_conf_with_directories_index
 
     def _knows_latest_voters(self, voter: NodeId) -> bool:
         """Return whether a voter would restart with a conf state that is not joint.
@@ -542,7 +542,7 @@ class Faults:
         founders = self._cluster.nodes[1].initial_conf.founders
         # The conf change that forms the cluster is also the first to register the voters' disks. So a founder that has
         # this entry knows that the cluster was formed.
-        return any(self._has_store_records(founder) for founder in founders if founder != excluded_node)
+        return any(self._has_directory_records(founder) for founder in founders if founder != excluded_node)
 
     def _has_pending_conf_change(self) -> bool:
         """Return whether any log has a conf change that no node has applied yet."""
@@ -562,8 +562,10 @@ class Faults:
     def _moved_disks(self) -> None:
         cluster = self._cluster
         conf = self._cluster.invariants.conf
-        recorded_stores = {record.node: record.store for record in conf.stores}
-        all_on_record = all(cluster.nodes[voter].store.id == recorded_stores.get(voter) for voter in conf.voters)
+        recorded_directories = {record.node: record.directory for record in conf.directories}
+        all_on_record = all(
+            cluster.nodes[voter].directory.id == recorded_directories.get(voter) for voter in conf.voters
+        )
         if not all_on_record or conf.joint or self._has_pending_conf_change():
             # Skip this fault, because a voter has already lost its registered disk, or the membership is changing.
             return
@@ -578,8 +580,8 @@ class Faults:
 
         def propose() -> None:
             for peer, progress in node.raft.progress.items():
-                # `store.id` is 0 while the leader does not know which disk the peer uses.
-                if peer in node.raft.conf.voters and progress.store.id and not progress.on_record:
+                # `directory.id` is 0 while the leader does not know which disk the peer uses.
+                if peer in node.raft.conf.voters and progress.directory.id and not progress.on_record:
                     with contextlib.suppress(RaftRefused):
                         # JOIN demotes the voter to a learner, which is promoted again once it has caught up. The
                         # promotion registers its new disk.

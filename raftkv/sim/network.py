@@ -21,7 +21,7 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from raftkv.raft.messages import Append
-from raftkv.raft.types import UNKNOWN_STORE, NodeId, Store
+from raftkv.raft.types import UNKNOWN_DIRECTORY, DirectoryIdentity, NodeId
 from raftkv.replica.effects import Forward, PeerMessage
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 
@@ -36,7 +36,7 @@ class Envelope(NamedTuple):
     """A message, and the identity of its sender's disk."""
 
     message: PeerMessage
-    store: Store  # the sender's disk identity
+    directory: DirectoryIdentity  # the sender's disk identity
 
 
 class NetworkHost(Protocol):
@@ -45,8 +45,8 @@ class NetworkHost(Protocol):
     def is_up(self, node: NodeId) -> bool:
         """Return whether the node's process accepts connections."""
 
-    def on_message(self, sender: NodeId, receiver: NodeId, message: PeerMessage, store: Store) -> None:
-        """Deliver a message. `store` is the identity of the sender's disk."""
+    def on_message(self, sender: NodeId, receiver: NodeId, message: PeerMessage, directory: DirectoryIdentity) -> None:
+        """Deliver a message. `directory` is the identity of the sender's disk."""
 
     def on_connected(self, node: NodeId, peer: NodeId) -> None:
         """Notify `node` that its new stream to `peer` is open."""
@@ -128,7 +128,9 @@ class Network:
 
     # Sending.
 
-    def send(self, sender: NodeId, receiver: NodeId, message: PeerMessage, store: Store = UNKNOWN_STORE) -> None:
+    def send(
+        self, sender: NodeId, receiver: NodeId, message: PeerMessage, directory: DirectoryIdentity = UNKNOWN_DIRECTORY
+    ) -> None:
         """Send a message. Messages sent on a closed stream are lost.
 
         The nodes recover from such losses themselves. Once its new stream to the leader is open, a node resends its
@@ -140,7 +142,7 @@ class Network:
             return
         conditions = self.conditions
         random = self._random
-        envelope = Envelope(message, store)
+        envelope = Envelope(message, directory)
         if (
             conditions.outside_stream_chance
             # Forwarded commands rely on ordered delivery, so they always travel in the stream.

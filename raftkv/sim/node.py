@@ -21,7 +21,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import ConfState, EntryKind, Index, NodeId, Role, SnapshotMeta, Store, Term
+from raftkv.raft.types import ConfState, DirectoryIdentity, EntryKind, Index, NodeId, Role, SnapshotMeta, Term
 from raftkv.replica.driver import UNAPPLIED_BYTES_MAX, Applying, Driver
 from raftkv.replica.effects import Answers, Apply, PeerMessage, Persist
 from raftkv.replica.leases.manager import LeaseManager
@@ -91,7 +91,7 @@ class NodeOptions:
 class DiskImage:
     """A copy of a node's data directory."""
 
-    store: Store
+    identity: DirectoryIdentity
     """The unique identity of the disk."""
     log: SimLog
     state: MemoryStore
@@ -162,11 +162,11 @@ class SimNode:
         self.initial_conf = conf
         """The membership that an empty disk starts with."""
         # `| 1` avoids the id 0, which means "unknown".
-        self.store = Store(random.getrandbits(63) | 1)
+        self.directory = DirectoryIdentity(random.getrandbits(63) | 1)
         """The identity of the node's disk."""
-        self.new_store_ids: set[int] = set()
+        self.new_directory_ids: set[int] = set()
         """The ids of all replacement disks that this node has had, which excludes its original disk."""
-        self.greeted_store_ids: set[int] = set()
+        self.greeted_directory_ids: set[int] = set()
         """The disk ids of the peers that have connected to this node since it last started."""
         self.disk = SimDisk(scheduler, random, conf)
         # Maps a name to the state of a received snapshot that is not in use yet.
@@ -218,12 +218,12 @@ class SimNode:
         self.up = True
         self.paused = False
         self.start_count += 1
-        self.greeted_store_ids.clear()
+        self.greeted_directory_ids.clear()
         # `visible` is the log with all completed writes.
         log = self.disk.visible
         self.machine = StateMachine(self._state.store)
         random = Random(self._random.getrandbits(64))
-        self.raft = Raft(self.id, self.options.raft, log, self.machine.applied_index, random, self.store)
+        self.raft = Raft(self.id, self.options.raft, log, self.machine.applied_index, random, self.directory)
         # The incarnation identifies this start of the process.
         incarnation = self._random.getrandbits(64)
         options = self.options
@@ -263,15 +263,15 @@ class SimNode:
     def copy_disk(self) -> DiskImage:
         """Copy the data directory. The node must be down."""
         assert not self.up
-        return DiskImage(self.store, self.disk.durable.copy(), self._state.store.copy())
+        return DiskImage(self.directory, self.disk.durable.copy(), self._state.store.copy())
 
     def replace_disk(self, image: DiskImage | None) -> None:
         """Install a new disk, which holds `image` or is empty. The node must be down."""
         assert not self.up
-        store_id = self._random.getrandbits(63) | 1
+        directory_id = self._random.getrandbits(63) | 1
         # A copied disk gets a new id, and remembers the original's id.
-        self.store = image.store.renewed(store_id) if image else Store(store_id)
-        self.new_store_ids.add(self.store.id)
+        self.directory = image.identity.renewed(directory_id) if image else DirectoryIdentity(directory_id)
+        self.new_directory_ids.add(self.directory.id)
         self.disk = SimDisk(self._scheduler, self._random, self.initial_conf)
         state = MemoryStore()
         if image is not None:
@@ -548,9 +548,9 @@ class SimNode:
             assert isinstance(waiter, SimOperation)
             self._complete_operation(waiter, Outcome.UNKNOWN, answer=None)
 
-    def receive(self, sender: NodeId, message: PeerMessage, store: Store) -> None:
-        """Receive a message from a peer; `store` is the identity of the peer's disk when it sent the message."""
-        self.replica.receive(sender, message, store)
+    def receive(self, sender: NodeId, message: PeerMessage, directory: DirectoryIdentity) -> None:
+        """Receive a message from a peer; `directory` is the identity of the peer's disk when it sent the message."""
+        self.replica.receive(sender, message, directory)
 
     def connected(self, peer: NodeId) -> None:
         """Handle a newly opened stream to `peer`."""

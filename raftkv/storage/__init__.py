@@ -7,8 +7,8 @@ The *state* is the state machine's data. A node's data directory contains:
                                      Writes of terms, votes and entries are synced.
     log.watermark   Watermark        The writes to log/ are numbered, and this file has the number of the last synced
                                      one. A lower number in log/ reveals lost writes.
-    store           store_identity   A random id of this data directory, which changes if the directory is copied.
-    store.spare     store_identity   A copy of `store`, in case that file is damaged.
+    store           identity_file    A random id of this data directory, which changes if the directory is copied.
+    store.spare     identity_file    A copy of `store`, in case that file is damaged.
     log.reached-<n> LogMarker        An empty file. If <n> is ahead of log/, an older copy has been put back.
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
                                      Each received snapshot gets a new number <n>. log/ records which one is current.

@@ -42,7 +42,7 @@ from raftkv.common.own_files import (
     remove_tree,
     write_own_file,
 )
-from raftkv.storage import ballast, store_identity
+from raftkv.storage import ballast, identity_file
 from raftkv.storage.data_dir import (
     GROWTH_NAME,
     LAST_BACKUP_NAME,
@@ -177,7 +177,7 @@ def is_unused_recovery(directory: Path) -> bool:
 
 def has_node_run(directory: Path) -> bool:
     """Return whether `directory` has files that a node writes when it starts, and that a restore does not write."""
-    identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
+    identity_files = (directory / identity_file.FILE_NAME, directory / identity_file.SPARE_NAME)
     return any(map(Path.exists, identity_files)) or bool(marked_batches(directory))
 
 

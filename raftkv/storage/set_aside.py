@@ -53,7 +53,7 @@ from raftkv.common.own_files import (
     remove_own_files,
     write_own_file,
 )
-from raftkv.raft.types import StoreId
+from raftkv.raft.types import DirectoryId
 from raftkv.storage import ballast
 from raftkv.storage.data_dir import linked_states, state_directories
 from raftkv.storage.errors import StoreUnusable
@@ -66,7 +66,7 @@ EVIDENCE_MAX = 2
 # This cause for `mark` means that the node had committed entries that its cluster lacks.
 LOST_WRITES = "lost-writes"
 # This cause for `mark` means that the data stems from another bootstrap, restore or recovery than the cluster's data.
-OTHER_HISTORY = "history"
+OTHER_LINEAGE = "history"
 # This cause for `mark` means that the node could not run on its damaged data, and that a majority has confirmed that
 # the cluster can do without this data.
 DAMAGE = "damage"
@@ -125,7 +125,7 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
     Args:
         data_dir: the node's data directory.
         facts: the `term` and `index` at which the divergence was found, plus any details to keep with the evidence.
-            With a `cause` (`LOST_WRITES`, `OTHER_HISTORY` or `DAMAGE`), the data is never deleted. The fact `committed`
+            With a `cause` (`LOST_WRITES`, `OTHER_LINEAGE` or `DAMAGE`), the data is never deleted. The fact `committed`
             then says whether the data may hold clients' writes that the cluster lacks.
     """
     if "cause" in facts:
@@ -215,8 +215,8 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     return target, facts
 
 
-def claim_successor(data_dir: Path, store: StoreId, *, is_empty: bool) -> StoreId:
-    """Return `store` if this data directory has replaced set-aside data and still awaits readmission, or else 0.
+def claim_successor(data_dir: Path, directory_id: DirectoryId, *, is_empty: bool) -> DirectoryId:
+    """Return `directory_id` if this data directory has replaced set-aside data and still awaits readmission, or else 0.
 
     Call this at each start. The name of the `rejoining-…` marker contains the directory's id, so the marker has no
     effect in a copy of the directory, which gets another id.
@@ -227,25 +227,25 @@ def claim_successor(data_dir: Path, store: StoreId, *, is_empty: bool) -> StoreI
         is_empty: whether the log has no entries. If it has entries, an operator has put data there since the move.
     """
     unnamed = data_dir / REJOINING_FILE
-    named = _successor_marker(data_dir, store)
+    named = _successor_marker(data_dir, directory_id)
     if is_empty and is_plain_file(unnamed):
         # The rename needs no sync. If a power cut undoes it, the next start repeats it.
         unnamed.rename(named)
     remove_own_file(unnamed)
-    return store if named.exists() else 0
+    return directory_id if named.exists() else 0
 
 
-def forget_successor(data_dir: Path, store: StoreId) -> None:
+def forget_successor(data_dir: Path, directory_id: DirectoryId) -> None:
     """Remove the `rejoining-…` marker that `claim_successor` has created.
 
     If the removal fails or a power cut undoes it, the next start tries again.
     """
     with contextlib.suppress(OSError):
-        _successor_marker(data_dir, store).unlink()
+        _successor_marker(data_dir, directory_id).unlink()
 
 
-def _successor_marker(data_dir: Path, store: StoreId) -> Path:
-    return data_dir / f"{REJOINING_FILE}-{store:x}"
+def _successor_marker(data_dir: Path, directory_id: DirectoryId) -> Path:
+    return data_dir / f"{REJOINING_FILE}-{directory_id:x}"
 
 
 def unreported(data_dir: Path) -> list[Path]:

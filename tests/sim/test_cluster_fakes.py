@@ -17,7 +17,7 @@ from random import Random
 import pytest
 
 from raftkv.raft.messages import Append, Heartbeat
-from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, Store
+from raftkv.raft.types import ConfState, DirectoryIdentity, Entry, EntryKind, HardState
 from raftkv.replica.effects import Forward, PeerMessage
 from raftkv.sim.clock import UNITS_PER_TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
@@ -162,7 +162,7 @@ class Ends:
     def is_up(self, node: int) -> bool:
         return node not in self.down
 
-    def on_message(self, sender: int, receiver: int, message: PeerMessage, store: Store) -> None:
+    def on_message(self, sender: int, receiver: int, message: PeerMessage, store: DirectoryIdentity) -> None:
         self.arrivals.append(message)
 
     def on_connected(self, node: int, peer: int) -> None:

@@ -35,7 +35,7 @@ from typing import Any
 import pytest
 
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, PreVote, PreVoteReply, VoteReply
-from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, Role, SnapshotMeta, Store
+from raftkv.raft.types import ConfState, DirectoryIdentity, Entry, EntryKind, HardState, Role, SnapshotMeta
 from raftkv.replica.effects import Persist
 from raftkv.sim.checkers import Invariants
 from raftkv.sim.disk import SimLog
@@ -53,7 +53,7 @@ class FakeNode:
     """The attributes of a node that `Invariants` reads. `durable` is the log on its disk."""
 
     id: int
-    store: Store = Store(1)  # noqa: RUF009 - it is immutable
+    directory: DirectoryIdentity = DirectoryIdentity(1)  # noqa: RUF009 - it is immutable
     durable: SimLog = field(default_factory=lambda: SimLog(CONF))
     raft: Any = field(
         default_factory=lambda: SimpleNamespace(
@@ -342,7 +342,7 @@ def states_differ(script: NodeScript) -> None:
 def lead_with_progress(script: NodeScript, match: int, next_index: int) -> None:
     """Let the leader believe that node 2 has this `match` and `next`. In fact, node 2's log ends at entry 1."""
     script.agree()
-    progress = SimpleNamespace(match=match, next=next_index, store=script.nodes[2].store)
+    progress = SimpleNamespace(match=match, next=next_index, directory=script.nodes[2].directory)
     script.nodes[1].raft.status = lambda: SimpleNamespace(progress={2: progress})
     script.invariants.check_progress(script.nodes[1])
 

@@ -23,20 +23,20 @@ from raftkv.raft import (
     automatic_changes,
     conf_changes,
     core,
+    directories,
     leader_tick,
     quiet,
     quorum,
     reads,
     replication,
     snapshot,
-    stores,
 )
 from raftkv.raft.core import Raft
 from raftkv.raft.log import Log
 from raftkv.raft.messages import Append, InstallSnapshot
 from raftkv.raft.quorum import VoteResult
 from raftkv.raft.reads import ReadIndexQueue
-from raftkv.raft.types import ConfChange, ConfState, HardState, Store, StoreRecord
+from raftkv.raft.types import ConfChange, ConfState, DirectoryIdentity, DirectoryRecord, HardState
 from raftkv.replica.effects import Forward
 from raftkv.replica.proposals import ForwardFilter, Proposals
 from raftkv.replica.replica import Replica
@@ -111,7 +111,7 @@ def forgets_its_vote_in_a_crash(patch: pytest.MonkeyPatch) -> None:
 
 def reads_without_asking_a_quorum(patch: pytest.MonkeyPatch) -> None:
     """The leader serves a read without confirming with a quorum that it still leads."""
-    patch.setattr(reads, "stores", SimpleNamespace(value_reached_by_quorum=lambda raft, own, tokens: own))
+    patch.setattr(reads, "directories", SimpleNamespace(value_reached_by_quorum=lambda raft, own, tokens: own))
     # The leader also never steps down for lack of a quorum. Otherwise a deposed leader would seldom get a read.
     patch.setattr(leader_tick, "_quorum_active", lambda raft: True)
 
@@ -198,21 +198,21 @@ def believes_an_append_without_looking_where_it_joins(patch: pytest.MonkeyPatch)
 
 
 def votes_of_any_store_count(patch: pytest.MonkeyPatch) -> None:
-    """A candidate counts the vote of a node whose data directory (store) has been replaced."""
-    original = stores._result_on_record
+    """A candidate counts the vote of a node whose data directory has been replaced."""
+    original = directories._result_on_record
 
     def result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[VoteResult, bool]:
         if on_record and quorum.vote_result(conf, raft.candidacy.votes) is VoteResult.WON:
             return VoteResult.WON, False
         return original(raft, conf, on_record=on_record)
 
-    patch.setattr(stores, "_result_on_record", result_on_record)
+    patch.setattr(directories, "_result_on_record", result_on_record)
 
 
 def acknowledgements_of_any_store_count(patch: pytest.MonkeyPatch) -> None:
-    """The leader counts the acknowledgements of a node whose data directory (store) has been replaced."""
+    """The leader counts the acknowledgements of a node whose data directory has been replaced."""
     patch.setattr(
-        stores,
+        directories,
         "value_reached_by_quorum",
         lambda raft, own, values: quorum.value_reached_by_quorum(raft.conf, {**values, raft.node_id: own}),
     )
@@ -242,17 +242,17 @@ def any_majority_forms_a_cluster(patch: pytest.MonkeyPatch) -> None:
 
 def a_copy_passes_for_the_original(patch: pytest.MonkeyPatch) -> None:
     """A copied data directory keeps the original's id, so its votes count although it may lack entries."""
-    patch.setattr(Store, "renewed", lambda self, store_id: self)
+    patch.setattr(DirectoryIdentity, "renewed", lambda self, directory_id: self)
 
 
 def a_promotion_does_not_wait_for_the_store(patch: pytest.MonkeyPatch) -> None:
-    """A learner becomes a voter although the membership does not record its data directory (store)."""
-    original = conf_changes._stores_after
+    """A learner becomes a voter although the membership does not record its data directory."""
+    original = conf_changes._directories_after
 
-    def stores_after(conf: ConfState, change: ConfChange, voters: set[int]) -> tuple[StoreRecord, ...]:
-        return original(conf, change, voters & {record.node for record in (*conf.stores, *change.stores)})
+    def stores_after(conf: ConfState, change: ConfChange, voters: set[int]) -> tuple[DirectoryRecord, ...]:
+        return original(conf, change, voters & {record.node for record in (*conf.directories, *change.directories)})
 
-    patch.setattr(conf_changes, "_stores_after", stores_after)
+    patch.setattr(conf_changes, "_directories_after", stores_after)
 
 
 def a_late_snapshot_sets_the_log_back(patch: pytest.MonkeyPatch) -> None:

@@ -117,10 +117,10 @@ def test_a_wiped_node_is_not_heard_before_its_greeting() -> None:
     wiped.replace_disk(None)
     cluster.start()
     with patch.object(node, "receive") as receive:
-        cluster.on_message(wiped.id, node.id, sentinel.early, wiped.store)
+        cluster.on_message(wiped.id, node.id, sentinel.early, wiped.directory)
         cluster.on_connected(wiped.id, node.id)
-        cluster.on_message(wiped.id, node.id, sentinel.late, wiped.store)
-    receive.assert_called_once_with(wiped.id, sentinel.late, wiped.store)
+        cluster.on_message(wiped.id, node.id, sentinel.late, wiped.directory)
+    receive.assert_called_once_with(wiped.id, sentinel.late, wiped.directory)
 
 
 def test_a_wiped_node_hears_nobody_before_a_greeting() -> None:

@@ -6,8 +6,8 @@ healthy cluster. The run raises `SeedFailed` if a check fails, so a test needs n
 returns a report, whose `faults` counts the events by name. `replay` does the same with the stored settings under which
 a seed once found a bug.
 
-A *history*, or lineage, is all data that stems from one bootstrap, restore or recovery. Nodes of different histories
-must not mix. A *store* is a data directory, which has a random id. A *greeting* is the description of its history,
+A *lineage* is all data that stems from one bootstrap, restore or recovery. Nodes of different lineages
+must not mix. Each data directory has a random id. A *greeting* is the description of its lineage,
 store and log with which a node opens a stream to a peer.
 
 RAFTKV_SIM_SEEDS=N runs N seeds, and RAFTKV_SIM_FROM=M starts with seed M.
@@ -26,7 +26,7 @@ from raftkv.raft.types import INDEX_MAX, Promise
 from raftkv.replica import recovery
 from raftkv.replica.admission import check, evidence
 from raftkv.replica.admission.check import AdmissionCheck
-from raftkv.replica.admission.history import History
+from raftkv.replica.admission.lineage import Lineage
 from tests.simulator.operator import node
 from tests.support.mutants import find_by_seed, named
 from tests.support.seeds import play, replay
@@ -49,7 +49,7 @@ def test_operator_seeds(part: int) -> None:
         "cloned_election",
         # A node learns from a peer that its directory was rolled back.
         "store lost",
-        # A node starts over without its data, because the running cluster has another history.
+        # A node starts over without its data, because the running cluster has another lineage.
         "other_history",
         # A node sets its data aside, because it has writes that the cluster lacks.
         "cluster_lacks_writes",
@@ -60,12 +60,12 @@ def test_operator_seeds(part: int) -> None:
 
 
 def test_a_joining_node_stays_with_the_cluster_that_it_follows() -> None:
-    """A joining node does not give way to another history. The first cluster survives this run, as it must."""
+    """A joining node does not give way to another lineage. The first cluster survives this run, as it must."""
     assert replay(7105320, operator=True).faults["original survives"]
 
 
 def test_a_joining_node_forgets_that_another_history_has_turned_it_away() -> None:
-    """This run passes its checks only if a refusal by a cluster of another history has no lasting effect."""
+    """This run passes its checks only if a refusal by a cluster of another lineage has no lasting effect."""
     replay(7511319, operator=True)
 
 
@@ -84,13 +84,13 @@ def test_a_seed_decides_everything() -> None:
 
 
 def histories_mix(patch: pytest.MonkeyPatch) -> None:
-    """A node admits peers of any history."""
-    patch.setattr(History, "excludes", lambda self, other: False)
+    """A node admits peers of any lineage."""
+    patch.setattr(Lineage, "excludes", lambda self, other: False)
 
 
 def backups_are_not_told_apart(patch: pytest.MonkeyPatch) -> None:
-    """Nodes that were restored from different backups admit each other until both histories have an id."""
-    patch.setattr(History, "excludes", lambda self, other: bool(self.id and other.id and self.id != other.id))
+    """Nodes that were restored from different backups admit each other until both lineages have an id."""
+    patch.setattr(Lineage, "excludes", lambda self, other: bool(self.id and other.id and self.id != other.id))
 
 
 def a_second_cluster_goes_on(patch: pytest.MonkeyPatch) -> None:
@@ -99,7 +99,7 @@ def a_second_cluster_goes_on(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_surviving_cluster_gives_way(patch: pytest.MonkeyPatch) -> None:
-    """A node gives way to any other history that has a leader, even if its own cluster is the older one."""
+    """A node gives way to any other lineage that has a leader, even if its own cluster is the older one."""
     patch.setattr(AdmissionCheck, "_was_begun_beside", lambda self, rival, greeting: True)
 
 
@@ -109,25 +109,25 @@ def stale_membership_refuses_peers(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_late_greeting_is_proof(patch: pytest.MonkeyPatch) -> None:
-    """A greeting that shows too short a log bars the sender's store for good, although it may only be delayed."""
-    original = AdmissionCheck._objection_to_store
+    """A greeting that shows too short a log bars the sender's directory for good, although it may only be delayed."""
+    original = AdmissionCheck._objection_to_directory
 
     def objection(self, sender, greeting):
         if refusal := original(self, sender, greeting):
-            self._raft.promises[greeting.store.id] = Promise(greeting.store.id, 0, INDEX_MAX)
+            self._raft.promises[greeting.directory.id] = Promise(greeting.directory.id, 0, INDEX_MAX)
         return refusal
 
-    patch.setattr(AdmissionCheck, "_objection_to_store", objection)
+    patch.setattr(AdmissionCheck, "_objection_to_directory", objection)
 
 
 def greetings_never_reveal_lost_entries(patch: pytest.MonkeyPatch) -> None:
-    """Nobody notices that a store has a lower term or a shorter log than its peers have seen in it."""
-    patch.setattr(Promise, "is_broken_by", lambda self, store, term, last: False)
+    """Nobody notices that a directory has a lower term or a shorter log than its peers have seen in it."""
+    patch.setattr(Promise, "is_broken_by", lambda self, directory, term, last: False)
 
 
 def a_rolled_back_node_keeps_its_id(patch: pytest.MonkeyPatch) -> None:
-    """A node that learns that its store was rolled back keeps the store's id, so its votes still count."""
-    patch.setattr(node.OperatedNode, "renew_store", lambda self, witness: self.store)
+    """A node that learns that its directory was rolled back keeps the directory's id, so its votes still count."""
+    patch.setattr(node.OperatedNode, "renew_directory_id", lambda self, witness: self.directory)
 
 
 def lost_writes_are_repaired_away(patch: pytest.MonkeyPatch) -> None:

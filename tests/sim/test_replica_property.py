@@ -23,7 +23,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import InstallSnapshot
-from raftkv.raft.types import UNKNOWN_STORE, ConfState, NodeId, SnapshotMeta
+from raftkv.raft.types import UNKNOWN_DIRECTORY, ConfState, NodeId, SnapshotMeta
 from raftkv.replica.effects import Answers, Apply, Effects, Forward, PeerMessage, Persist
 from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.replica import Replica
@@ -49,7 +49,7 @@ class Member:
 
     def __init__(self, node_id: NodeId) -> None:
         self.id = node_id
-        self.store = UNKNOWN_STORE
+        self.directory = UNKNOWN_DIRECTORY
         self.durable = SimLog(CONF)
         # These writes have been requested, but are not durable yet.
         self.writes: list[Persist] = []

@@ -18,7 +18,7 @@ from raftkv.client.connections import timing
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import Login, TokenMetadata
 from raftkv.client.connections.members import MemberTracker
-from raftkv.client.connections.pacing import Budget
+from raftkv.client.connections.pacing import TokenBucket
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS, Method, RequestT, ResponseT
 from raftkv.common import time_limits
@@ -31,7 +31,7 @@ class SearchPool(Protocol):
     """The parts of `Pool` that `LeaderSearch` uses."""
 
     view: ClusterView[Endpoint]
-    budget: Budget
+    token_bucket: TokenBucket
     login: Login
     members: MemberTracker
 
@@ -63,7 +63,7 @@ class LeaderSearch:
         """
         view = self._pool.view
         retries = 0
-        await self._pool.budget.spend(is_vital=True)
+        await self._pool.token_bucket.spend(is_vital=True)
         while not endpoint.is_in_other_cluster:
             requested = self._requested
             retries = (
@@ -75,7 +75,7 @@ class LeaderSearch:
                     # Pause briefly, so that a burst of `ask_all` calls causes only one status request.
                     await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))
                     await requested.wait()
-            await self._pool.budget.spend()
+            await self._pool.token_bucket.spend()
 
     async def _fetch_status(self, endpoint: Endpoint) -> bool:
         """Ask the node for its status, and update the `ClusterView` with it. Return False if the request fails."""
@@ -123,7 +123,7 @@ class LeaderSearch:
         if others := [each for each in others if each.is_usable() and not (each.suspect or each.is_learner)]:
             self._asked.add(endpoint := RANDOM.choice(others))
             try:
-                await pool.budget.spend()
+                await pool.token_bucket.spend()
                 await self._has_leader(endpoint)
             finally:
                 self._asked.discard(endpoint)
@@ -145,7 +145,7 @@ class LeaderSearch:
                     while view.must_hold_writes():
                         await asyncio.sleep(timing.HANDOVER_S)
                         if view.must_hold_writes() and (healthy := list(filter(Endpoint.is_healthy, view.nodes))):
-                            await pool.budget.spend(is_vital=True)
+                            await pool.token_bucket.spend(is_vital=True)
                             generation = view.generation
                             if await self._has_leader(RANDOM.choice(healthy)) and generation == view.generation:
                                 break

@@ -3,7 +3,8 @@
 A *shutdown* is the time after the program has cancelled all tasks, as `asyncio.run` does at its end. The client's own
 tasks then run only on demand. The module `shutdown` explains why.
 
-The `Phase` says whether the background tasks run, and whether a shutdown is under way. Each arrow is an `Event`:
+The `Phase` says whether the background tasks run, and whether a shutdown is under way. Each arrow is a
+`LifecycleEvent`:
 
     UNSTARTED --START--> RUNNING                                                      the first call
     RUNNING --CANCEL--> CANCELLED --STOP--> HELD --TICK--> STOPPED                    a shutdown begins
@@ -75,7 +76,7 @@ class Phase(enum.Enum):
         self.is_shutdown: Final = operation == "shutdown"
 
 
-class Event(enum.Enum):
+class LifecycleEvent(enum.Enum):
     """An event that changes the `Phase`. `Tasks` reports START, STOP and END, and `Shutdown` reports the rest."""
 
     START = enum.auto()
@@ -105,36 +106,36 @@ class Access(enum.Enum):
     """The client has closed itself, so that the program can exit. Calls raise Closed with `give_up_reason`."""
 
 
-_TRANSITIONS: Final[Mapping[tuple[Phase, Event], Phase]] = {
-    (Phase.UNSTARTED, Event.START): Phase.RUNNING,
-    (Phase.RUNNING, Event.STOP): Phase.UNSTARTED,
-    (Phase.RUNNING, Event.CANCEL): Phase.CANCELLED,
-    (Phase.CANCELLED, Event.STOP): Phase.HELD,
-    (Phase.HELD, Event.TICK): Phase.STOPPED,
-    (Phase.STOPPED, Event.START): Phase.RESTARTED,
-    (Phase.STOPPED, Event.CANCEL): Phase.HELD,
-    (Phase.STOPPED, Event.TIME_OUT): Phase.UNSTARTED,
-    (Phase.RESTARTED, Event.STOP): Phase.STOPPED,
-    (Phase.RESTARTED, Event.CANCEL): Phase.CANCELLED,
-    (Phase.RESTARTED, Event.TIME_OUT): Phase.RUNNING,
-    (Phase.ENDED, Event.CANCEL): Phase.ENDED_IN_SHUTDOWN,
-    (Phase.UNSTARTED, Event.CANCEL): Phase.HELD,
-    (Phase.CANCELLED, Event.TICK): Phase.RESTARTED,
+_TRANSITIONS: Final[Mapping[tuple[Phase, LifecycleEvent], Phase]] = {
+    (Phase.UNSTARTED, LifecycleEvent.START): Phase.RUNNING,
+    (Phase.RUNNING, LifecycleEvent.STOP): Phase.UNSTARTED,
+    (Phase.RUNNING, LifecycleEvent.CANCEL): Phase.CANCELLED,
+    (Phase.CANCELLED, LifecycleEvent.STOP): Phase.HELD,
+    (Phase.HELD, LifecycleEvent.TICK): Phase.STOPPED,
+    (Phase.STOPPED, LifecycleEvent.START): Phase.RESTARTED,
+    (Phase.STOPPED, LifecycleEvent.CANCEL): Phase.HELD,
+    (Phase.STOPPED, LifecycleEvent.TIME_OUT): Phase.UNSTARTED,
+    (Phase.RESTARTED, LifecycleEvent.STOP): Phase.STOPPED,
+    (Phase.RESTARTED, LifecycleEvent.CANCEL): Phase.CANCELLED,
+    (Phase.RESTARTED, LifecycleEvent.TIME_OUT): Phase.RUNNING,
+    (Phase.ENDED, LifecycleEvent.CANCEL): Phase.ENDED_IN_SHUTDOWN,
+    (Phase.UNSTARTED, LifecycleEvent.CANCEL): Phase.HELD,
+    (Phase.CANCELLED, LifecycleEvent.TICK): Phase.RESTARTED,
 }
 
-IGNORED_EVENTS: Final[Mapping[Phase, frozenset[Event]]] = {
+IGNORED_EVENTS: Final[Mapping[Phase, frozenset[LifecycleEvent]]] = {
     Phase.UNSTARTED: frozenset(),
     Phase.RUNNING: frozenset(),
     # If an exception has cut short the beginning of a shutdown, the same cancellation is noticed again.
-    Phase.CANCELLED: frozenset({Event.CANCEL}),
-    Phase.HELD: frozenset({Event.CANCEL}),
+    Phase.CANCELLED: frozenset({LifecycleEvent.CANCEL}),
+    Phase.HELD: frozenset({LifecycleEvent.CANCEL}),
     # The timer runs throughout a shutdown.
-    Phase.STOPPED: frozenset({Event.TICK}),
-    Phase.RESTARTED: frozenset({Event.TICK}),
+    Phase.STOPPED: frozenset({LifecycleEvent.TICK}),
+    Phase.RESTARTED: frozenset({LifecycleEvent.TICK}),
     # Several tasks may fail, and the program may close a pool that has failed.
-    Phase.ENDED: frozenset({Event.END}),
+    Phase.ENDED: frozenset({LifecycleEvent.END}),
     # In addition, the timer outlives the pool, and the program may cancel the pool's last task before that has ended.
-    Phase.ENDED_IN_SHUTDOWN: frozenset({Event.END, Event.TICK, Event.CANCEL}),
+    Phase.ENDED_IN_SHUTDOWN: frozenset({LifecycleEvent.END, LifecycleEvent.TICK, LifecycleEvent.CANCEL}),
 }
 
 # This tuple is built once, because Python 3.11 looks up enum members slowly, and `is_closed` is read on every release
@@ -142,9 +143,9 @@ IGNORED_EVENTS: Final[Mapping[Phase, frozenset[Event]]] = {
 _CLOSED_STATES: Final = (Access.CLOSED, Access.GIVEN_UP)
 
 
-def next_phase(phase: Phase, event: Event) -> Phase:
+def next_phase(phase: Phase, event: LifecycleEvent) -> Phase:
     """Return the phase that follows `event`, or `phase` itself if no transition is defined for that event."""
-    if event is Event.END:
+    if event is LifecycleEvent.END:
         return Phase.ENDED_IN_SHUTDOWN if phase.is_shutdown else Phase.ENDED
     return _TRANSITIONS.get((phase, event), phase)
 
@@ -159,7 +160,7 @@ class Lifecycle:
 
     __slots__ = ("_on_unexpected", "access", "failure", "give_up_reason", "phase")
 
-    def __init__(self, on_unexpected: Callable[[Phase, Event], None]) -> None:
+    def __init__(self, on_unexpected: Callable[[Phase, LifecycleEvent], None]) -> None:
         self._on_unexpected = on_unexpected
         self.phase = Phase.UNSTARTED
         self.access = Access.OPEN
@@ -171,7 +172,7 @@ class Lifecycle:
         """Whether the program or the client itself has closed the pool."""
         return self.access in _CLOSED_STATES
 
-    def advance(self, event: Event) -> None:
+    def advance(self, event: LifecycleEvent) -> None:
         """Move to the phase that follows `event`. Call `on_unexpected` if the phase neither handles nor ignores it."""
         phase = self.phase
         self.phase = next_phase(phase, event)

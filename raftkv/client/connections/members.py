@@ -27,7 +27,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.local_cluster import find_local_nodes
 from raftkv.client.connections.login import BAD_TOKEN_CODES, Login, TokenMetadata
-from raftkv.client.connections.pacing import Budget
+from raftkv.client.connections.pacing import TokenBucket
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import ConfigError
@@ -57,7 +57,7 @@ class MembersPool(Protocol):
     is_default: bool
     settings: PoolSettings
     view: ClusterView[Endpoint]
-    budget: Budget
+    token_bucket: TokenBucket
     login: Login
 
     def new_endpoint(self, address: str) -> Endpoint: ...
@@ -281,7 +281,7 @@ class MemberTracker:
     async def _call(
         self, endpoint: Endpoint, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
     ) -> ResponseT:
-        await self._pool.budget.spend(is_vital=not self._pool.view.any_ready())
+        await self._pool.token_bucket.spend(is_vital=not self._pool.view.any_ready())
         timeout_s = TIMEOUT_S + 5 * max(each.round_trip_s for each in self._pool.view.nodes)
         return await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata)
 

@@ -13,11 +13,11 @@ from raftkv.client.connections.node import Node
 from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, AdaptiveTimeout
 from raftkv.common.randomness import RANDOM
 
-# The token bucket (`Budget`) holds at most the tokens that it gains in this time.
+# A `TokenBucket` holds at most the tokens that it gains in this time.
 SAVINGS_S: Final = 6.0
 
 
-class Budget:
+class TokenBucket:
     """A token bucket that limits the client's background requests: probes, leader searches, member lists and dials."""
 
     def __init__(self, per_s: Callable[[], float]) -> None:

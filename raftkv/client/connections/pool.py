@@ -43,14 +43,14 @@ from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.grace import Grace
 from raftkv.client.connections.host_checks import check_asyncio, check_grpcio
-from raftkv.client.connections.lifecycle import Access, Event, Lifecycle, Phase
+from raftkv.client.connections.lifecycle import Access, Lifecycle, LifecycleEvent, Phase
 from raftkv.client.connections.local_cluster import report_other_server
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.outages import Outages
 from raftkv.client.connections.overflow import Overflow
-from raftkv.client.connections.pacing import Budget
+from raftkv.client.connections.pacing import TokenBucket
 from raftkv.client.connections.participants import Participants
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
@@ -167,7 +167,7 @@ class Pool:
         self._listeners: list[Callable[[ConnectionState], None]] = []
         # The rate limit for background requests, per second. It is a little above the rate at which the client dials
         # while no endpoint can be reached.
-        self.budget = Budget(lambda: 1.25 * len(self.addresses) + 1)
+        self.token_bucket = TokenBucket(lambda: 1.25 * len(self.addresses) + 1)
         self.monitor: Final = ClusterMonitor(self)
         self.view: ClusterView[Endpoint] = ClusterView(settings.routing, RANDOM, self.monitor)
         self.members: MemberTracker = MemberTracker(self)
@@ -262,7 +262,7 @@ class Pool:
         """Create an endpoint with the pool's settings. It gets no calls until it is passed to `set_endpoints`.
 
         Args:
-            paces_dials: whether each attempt to connect waits for the pool's `budget`.
+            paces_dials: whether each attempt to connect waits for the pool's `token_bucket`.
         """
         channel = self._new_channel(address, paces_dials=paces_dials)
         on_breaker = self._breaker_changed
@@ -276,7 +276,7 @@ class Pool:
             return grpc_channel(address, settings, settings.tls and replace(settings.tls, server_name=server_name))
         limits = replace(LIMITS, keepalive_s=settings.keepalive_s)
         rpc_tls = self._rpc_tls and replace(self._rpc_tls, server_name=server_name)
-        before_dial = partial(self.budget.spend, is_vital=True) if paces_dials else None
+        before_dial = partial(self.token_bucket.spend, is_vital=True) if paces_dials else None
         return Channel(address, limits, rpc_tls, proxy_for(address), before_dial)
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
@@ -310,7 +310,7 @@ class Pool:
         for endpoint in self.endpoints:
             self.view.on_disconnected(endpoint)
         # Refill the token bucket, so that the rate limit on dials does not delay the release of a lock or lease.
-        self.budget.refill()
+        self.token_bucket.refill()
         # `stop_tasks` has left the state CONNECTED, because it is not an outage. Change the state only if the new
         # channels do not connect in time.
         if self.state is ConnectionState.CONNECTED:
@@ -526,7 +526,7 @@ class Pool:
         self.hooks.fire("breaker", BreakerChanged(endpoint.address, state, endpoint.name))
 
 
-def _log_unexpected_event(phase: Phase, event: Event) -> None:
+def _log_unexpected_event(phase: Phase, event: LifecycleEvent) -> None:
     # The user can do nothing about this, so it is only a debug record. raftkv's tests fail on any record of this
     # logger.
     LOG.getChild("lifecycle").debug("raftkv client: unexpected event %s in the phase %s", event.name, phase.name)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
-from raftkv.client.connections.lifecycle import Event, Lifecycle
+from raftkv.client.connections.lifecycle import Lifecycle, LifecycleEvent
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import own_variable
 
@@ -128,7 +128,7 @@ class Tasks:
         """Start a task for each waiting job. From now on, `spawn` runs new work at once."""
         assert not self._running, "the earlier tasks must end first"
         self._loop = asyncio.get_running_loop()
-        self._lifecycle.advance(Event.START)
+        self._lifecycle.advance(LifecycleEvent.START)
         for job in tuple(self._jobs):
             # With an eager task factory, a job that this `for` loop has already launched may have cancelled `job`.
             if job in self._jobs:
@@ -137,14 +137,14 @@ class Tasks:
     def stop(self, then: Work) -> None:
         """Cancel all tasks, and run `then` when they have ended. Do nothing if they are stopped already."""
         if self.is_started:
-            self._lifecycle.advance(Event.STOP)
+            self._lifecycle.advance(LifecycleEvent.STOP)
             cancelled = self._cancel_running()
             self._launch(_Job(partial(_run_after, cancelled, then), "cleanup"))
 
     def close(self) -> None:
         """Cancel all tasks for good."""
         was_started = self.is_started
-        self._lifecycle.advance(Event.END)
+        self._lifecycle.advance(LifecycleEvent.END)
         # If `stop` has run, the tasks are already cancelled, and the cleanup task that it started must not be
         # cancelled.
         if was_started:

@@ -23,7 +23,7 @@ from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.health import KV_SERVICE, LIVENESS, Health
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
-from raftkv.client.connections.pacing import Budget
+from raftkv.client.connections.pacing import TokenBucket
 from raftkv.client.connections.view import ClusterView
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
@@ -35,7 +35,7 @@ class WatchdogPool(Protocol):
     """The parts of `Pool` that `Watchdog` uses."""
 
     view: ClusterView[Endpoint]
-    budget: Budget
+    token_bucket: TokenBucket
     login: Login
     members: MemberTracker
 
@@ -142,7 +142,7 @@ class Watchdog:
                 call.cancel()
             is_spare = self._is_draining and self._pool.view.has_healthy_node()
             await asyncio.sleep(timing.DRAINING_HEALTH_PAUSE_S if is_spare else timing.SILENCE_S)
-            await self._pool.budget.spend()
+            await self._pool.token_bucket.spend()
 
     def _check_streams(self) -> None:
         endpoint = self._endpoint
@@ -165,7 +165,7 @@ class Watchdog:
                 # queue, and so would prove nothing about the node.
                 await asyncio.sleep(timing.SILENCE_S)
             else:
-                await self._pool.budget.spend(is_vital=True)
+                await self._pool.token_bucket.spend(is_vital=True)
                 await self._probe()
 
     async def _probe(self) -> None:
@@ -262,7 +262,7 @@ class Watchdog:
         try:
             while (state := fresh.connectivity(connect=True)) is not READY:
                 await fresh.wait_for_state_change(state)
-            await self._pool.budget.spend(is_vital=True)
+            await self._pool.token_bucket.spend(is_vital=True)
             started_at = fresh.clock()
             with contextlib.suppress(TimeoutError):
                 async with time_limits.timeout(timing.QUESTION_TIMEOUT_S):

@@ -1,6 +1,6 @@
 """`AdmissionCheck` checks each peer before its terms, votes or entries count, and decides whether this node may serve.
 
-A *rival* is a peer of another lineage (`History`), whose data stems from another bootstrap, restore or recovery. Its
+A *rival* is a peer of another `Lineage`, whose data stems from another bootstrap, restore or recovery. Its
 streams are refused. `STATES` lists the consequences for this node.
 
 Only an operator makes a node give up data that may hold acknowledged writes: by an invitation (`member replace`), or
@@ -19,11 +19,11 @@ from typing import Final, NamedTuple, Protocol
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import Append, Heartbeat, PreVote, Vote
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import Index, NodeId, Role, Store, StoreId, TermStart
+from raftkv.raft.types import DirectoryId, DirectoryIdentity, Index, NodeId, Role, TermStart
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
-from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
-from raftkv.replica.admission.history import LEGACY, LEGACY_ID, History
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
+from raftkv.replica.admission.lineage import LEGACY, LEGACY_ID, Lineage
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
 from raftkv.state.commands import JUMP_CONTEXT, Group, encode_batch
@@ -121,10 +121,10 @@ class _Rival(NamedTuple):
 class AdmissionHost(Protocol):
     """What `AdmissionCheck` needs from its node."""
 
-    def save_history(self, history: History) -> None:
+    def save_lineage(self, lineage: Lineage) -> None:
         """Store this node's lineage on disk, ahead of all later writes to the log."""
 
-    def new_history(self) -> tuple[int, int]:
+    def new_lineage(self) -> tuple[int, int]:
         """Return a random id above `LEGACY_ID` for a new lineage, and the current Unix time."""
 
     def term_starts(self) -> Sequence[TermStart]:
@@ -136,7 +136,7 @@ class AdmissionHost(Protocol):
     @property
     def machine(self) -> StateMachine: ...
 
-    def renew_store(self, witness: NodeId) -> Store:
+    def renew_directory_id(self, witness: NodeId) -> DirectoryIdentity:
         """Durably give the data directory a new id, because it lacks what the peer `witness` once saw in it."""
 
     def redial(self) -> None:
@@ -176,7 +176,7 @@ class AdmissionCheck:
     def __init__(
         self,
         raft: Raft,
-        history: History,
+        lineage: Lineage,
         host: AdmissionHost,
         *,
         cluster_id: int,
@@ -188,7 +188,7 @@ class AdmissionCheck:
     ) -> None:
         """
         Args:
-            history: see `history_at_start`.
+            lineage: see `lineage_at_start`.
             incarnation: a random number that no other process of this node has.
             address: where this node listens for peers.
             redial_ticks: a running peer dials at least this often until it is admitted.
@@ -210,19 +210,19 @@ class AdmissionCheck:
         self._snapshot_term_starts: Sequence[TermStart] = ()
         # For each peer's data directory whose committed entries conflict with this node's, the tick at which this node
         # last heard from it.
-        self._forked_at: dict[StoreId, int] = {}
-        self.history = history
+        self._forked_at: dict[DirectoryId, int] = {}
+        self.lineage = lineage
         self.standing = standing.GOOD
         self.callers: dict[PeerCaller, None] = {}  # an ordered set
         # The latest admitted greeting of each peer.
         self._greetings: dict[NodeId, Greeting] = {}
         self._rivals: dict[NodeId, _Rival] = {}
-        self._invited: dict[NodeId, StoreId] = {}
+        self._invited: dict[NodeId, DirectoryId] = {}
         # The peers that have refused this node because it is not a member.
         self._removed_by: set[NodeId] = set()
         # Whether the cluster was formed without this data directory. If the directory is a copy, its original may have
         # formed the cluster.
-        self._is_latecomer = history.is_latecomer or bool(history.id and raft.store.origins and not self._has_data)
+        self._is_latecomer = lineage.is_latecomer or bool(lineage.id and raft.directory.origins and not self._has_data)
         # Whether a peer of the formed cluster reports that another data directory is registered for this node.
         self._is_unrecorded = False
         # Whether this node has heard from a peer that forms its cluster from a restored or recovered state.
@@ -272,12 +272,12 @@ class AdmissionCheck:
             cluster_id=self._cluster_id,
             address=self._address,
             level=FEATURE_LEVEL,
-            store=raft.store,
+            directory=raft.directory,
             term=raft.term,
             last=log.durable,
             blank=not raft.conf.members(),
             yours=raft.promise_of(peer),
-            history=self.history,
+            lineage=self.lineage,
             applied=self._applied,
             committed=mark_of(log, log.commit),
             newest=mark_of(log, log.last),
@@ -304,7 +304,9 @@ class AdmissionCheck:
         if refusal is None:
             caller.greeting = self._greetings[caller.node] = greeting
             self.callers[caller] = None
-            self._raft.peer_connected(caller.node, greeting.store, greeting.term, greeting.last, blank=greeting.blank)
+            self._raft.peer_connected(
+                caller.node, greeting.directory, greeting.term, greeting.last, blank=greeting.blank
+            )
             self._set_commit_floor()
         else:
             self.closed(caller)
@@ -313,10 +315,10 @@ class AdmissionCheck:
     def check_call(self, sender: NodeId, greeting: Greeting, *, is_snapshot: bool = False) -> GreetingRefusal | None:
         """Check the greeting that comes with a peer's RPC. Return the refusal, or None if the peer is admitted."""
         self._hear(sender, greeting)
-        refusal = self._objection(sender, greeting) or self._objection_to_store(sender, greeting)
+        refusal = self._objection(sender, greeting) or self._objection_to_directory(sender, greeting)
         if refusal is None and is_snapshot:
             self._snapshot_term_starts = greeting.term_starts
-            if not self.history.id:
+            if not self.lineage.id:
                 self._bind_to_leader(greeting)
         self.update()
         return refusal and refusal._replace(greeting=self.greeting(sender))
@@ -339,11 +341,11 @@ class AdmissionCheck:
         """Handle the news that `peer` has refused this node's stream."""
         if refusal.greeting is not None:
             self._hear(peer, refusal.greeting)
-            if refusal.verdict is Verdict.FORKED:
+            if refusal.verdict is GreetingVerdict.FORKED:
                 self._hear_of_fork(peer, refusal.greeting)
         # A peer of an older version also says "is no member" of members that it has not heard of yet. This node
         # therefore believes such a peer only if it has no data to lose.
-        if refusal.verdict is Verdict.REMOVED or (
+        if refusal.verdict is GreetingVerdict.REMOVED or (
             refusal.greeting is None and refusal.reason.endswith(NOT_A_MEMBER_SUFFIX) and not self._has_data
         ):
             self._removed_by.add(peer)
@@ -351,8 +353,8 @@ class AdmissionCheck:
 
     def trusts(self, caller: PeerCaller) -> bool:
         """Return whether all messages of `caller` may be handled unchecked. If not, each must pass `screen`."""
-        history = caller.greeting.history
-        return history is not None and history.id == self._trusted_id and caller in self.callers
+        lineage = caller.greeting.lineage
+        return lineage is not None and lineage.id == self._trusted_id and caller in self.callers
 
     def screen(self, caller: PeerCaller, message: object) -> bool:
         """Return whether a peer's message may be handled.
@@ -360,11 +362,11 @@ class AdmissionCheck:
         If this node belongs to no lineage yet, it adopts the lineage of the first leader that sends it a message.
         """
         raft = self._raft
-        own = self.history
+        own = self.lineage
         greeting = caller.greeting
         if not self._may(Act.TALK) or caller not in self.callers or self._is_foreign(caller.node, greeting):
             return False
-        other = greeting.history
+        other = greeting.lineage
         if isinstance(message, (Append, Heartbeat)):
             if not own.id and message.term >= raft.term:
                 self._bind_to_leader(greeting)
@@ -388,12 +390,12 @@ class AdmissionCheck:
 
     # Deciding whether to admit a peer.
 
-    def _is_own(self, store_id: StoreId) -> bool:
-        return store_id in (self._raft.store.id, *self._raft.store.origins)
+    def _is_own(self, directory_id: DirectoryId) -> bool:
+        return directory_id in (self._raft.directory.id, *self._raft.directory.origins)
 
-    def _has_on_record(self, peer: NodeId, store: Store) -> bool:
-        record = self._raft.store_records.get(peer)
-        return record is not None and record.store in (store.id, *store.origins)
+    def _has_on_record(self, peer: NodeId, directory: DirectoryIdentity) -> bool:
+        record = self._raft.directory_records.get(peer)
+        return record is not None and record.directory in (directory.id, *directory.origins)
 
     def _is_recorded_by(self, greeting: Greeting) -> bool:
         """Return whether the sender of `greeting` has registered this node's data directory.
@@ -401,25 +403,25 @@ class AdmissionCheck:
         An earlier id of the directory, such as its id before it was copied, counts too. Directory ids are random, so a
         match proves that both nodes have the same lineage.
         """
-        return bool(greeting.yours.store) and self._is_own(greeting.yours.store)
+        return bool(greeting.yours.directory) and self._is_own(greeting.yours.directory)
 
     def _is_kin(self, peer: NodeId, greeting: Greeting) -> bool:
         """Return whether the peer shares this node's lineage, even if one of the two does not know its id."""
         return (
             self._is_recorded_by(greeting)
-            or self._has_on_record(peer, greeting.store)
+            or self._has_on_record(peer, greeting.directory)
             or self._follows_older_peer(greeting)
         )
 
     def _is_foreign(self, peer: NodeId, greeting: Greeting) -> bool:
-        own = self.history
+        own = self.lineage
         if greeting.cluster_id != self._cluster_id:
             return True
-        if greeting.history is not None:
-            return own.excludes(greeting.history)
+        if greeting.lineage is not None:
+            return own.excludes(greeting.lineage)
         # A peer of an older version sends no lineage. It counts as foreign if the rest of its greeting rules out this
         # node's lineage.
-        if not own.excludes(LEGACY) or self._has_on_record(peer, greeting.store):
+        if not own.excludes(LEGACY) or self._has_on_record(peer, greeting.directory):
             return False
         if not greeting.level:
             return bool(own.origin)
@@ -427,7 +429,7 @@ class AdmissionCheck:
 
     def _claims_this_node(self, greeting: Greeting) -> bool:
         """Return whether the sender of `greeting` has registered a different data directory for this node."""
-        return bool(greeting.yours.store) and not self._is_own(greeting.yours.store)
+        return bool(greeting.yours.directory) and not self._is_own(greeting.yours.directory)
 
     def cluster_mismatch(self, greeting: Greeting) -> str:
         """Return etcd's error message if the peer has another cluster id, and otherwise ""."""
@@ -450,7 +452,7 @@ class AdmissionCheck:
         if greeting.level < ROLLBACK_LEVEL and machine.has_had_rollback:
             problem = "this cluster has started from copies or lost writes, which this node's version would ignore"
             return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
-        if not greeting.level and raft.store_records:
+        if not greeting.level and raft.directory_records:
             problem = "this cluster registers data directories, which this node's version does not support"
             return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
         if self._is_foreign(sender, greeting):
@@ -459,12 +461,12 @@ class AdmissionCheck:
             )
         if not self._may(Act.TALK):
             return GreetingRefusal(f"this node is out of service: {self.standing.reason}")
-        if greeting.store.id in self._forked_at:
+        if greeting.directory.id in self._forked_at:
             return GreetingRefusal(
-                "the nodes have committed different entries, after a disk was rolled back", Verdict.FORKED
+                "the nodes have committed different entries, after a disk was rolled back", GreetingVerdict.FORKED
             )
         if self._is_removed(sender, greeting):
-            return GreetingRefusal(f"node {sender:x} {NOT_A_MEMBER_SUFFIX}", Verdict.REMOVED)
+            return GreetingRefusal(f"node {sender:x} {NOT_A_MEMBER_SUFFIX}", GreetingVerdict.REMOVED)
         return None
 
     def _is_removed(self, peer: NodeId, greeting: Greeting) -> bool:
@@ -477,15 +479,15 @@ class AdmissionCheck:
             return False
         if greeting.blank:
             return raft.role is Role.LEADER and raft.log.applied >= raft.term_start_index
-        return self._applied >= (greeting.last if greeting.history is None else greeting.applied)
+        return self._applied >= (greeting.last if greeting.lineage is None else greeting.applied)
 
-    def _objection_to_store(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
+    def _objection_to_directory(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
         """Return a refusal if the sender's data directory seems to lack a term or entry that it once had.
 
         The sender learns the reason, and checks it against its own log.
         """
         promise = self._raft.promise_of(sender)
-        if greeting.store.id and promise.is_broken_by(greeting.store, greeting.term, greeting.last):
+        if greeting.directory.id and promise.is_broken_by(greeting.directory, greeting.term, greeting.last):
             return GreetingRefusal(f"node {sender:x} had reached term {promise.term} and index {promise.last}")
         return None
 
@@ -493,11 +495,11 @@ class AdmissionCheck:
 
     def _hear(self, sender: NodeId, greeting: Greeting) -> None:
         raft = self._raft
-        other = greeting.history
+        other = greeting.lineage
         if other is not None and other.id and greeting.cluster_id == self._cluster_id:
-            if self.history.id == 0 and self._is_recorded_by(greeting) and not self.history.excludes(other):
+            if self.lineage.id == 0 and self._is_recorded_by(greeting) and not self.lineage.excludes(other):
                 self._bind(other)
-            elif self.history.id == LEGACY_ID != other.id and self._is_kin(sender, greeting):
+            elif self.lineage.id == LEGACY_ID != other.id and self._is_kin(sender, greeting):
                 # This node's log was written by an older version, which stored no lineage id. Adopt the peer's id.
                 self._bind(other)
         if self._is_foreign(sender, greeting):
@@ -506,18 +508,18 @@ class AdmissionCheck:
         self._rivals.pop(sender, None)
         self._invited.pop(sender, None)
         if other is not None and other.is_superseded:
-            if other.id == self.history.id:
-                self._save(replace(self.history, is_superseded=True))
+            if other.id == self.lineage.id:
+                self._save(replace(self.lineage, is_superseded=True))
             return
-        if not self._start_over_cause and greeting.yours.is_broken_by(raft.store, raft.term, raft.log.durable):
-            raft.adopt_store(self._host.renew_store(sender))
+        if not self._start_over_cause and greeting.yours.is_broken_by(raft.directory, raft.term, raft.log.durable):
+            raft.adopt_directory(self._host.renew_directory_id(sender))
             self._host.redial()
-        if not raft.store_records and (greeting.is_formed or greeting.yours.store):
-            is_copy_with_data = self._is_own(greeting.yours.store) and self._has_data
-            self._is_latecomer |= greeting.yours.store != raft.store.id and not is_copy_with_data
-            self._is_unrecorded = greeting.yours.store not in (0, raft.store.id)
+        if not raft.directory_records and (greeting.is_formed or greeting.yours.directory):
+            is_copy_with_data = self._is_own(greeting.yours.directory) and self._has_data
+            self._is_latecomer |= greeting.yours.directory != raft.directory.id and not is_copy_with_data
+            self._is_unrecorded = greeting.yours.directory not in (0, raft.directory.id)
         self._has_met_backup |= other is not None and bool(other.origin)
-        if greeting.store.id in self._forked_at or self._has_forked_from(greeting):
+        if greeting.directory.id in self._forked_at or self._has_forked_from(greeting):
             self._hear_of_fork(sender, greeting)
 
     def _has_forked_from(self, greeting: Greeting) -> bool:
@@ -530,27 +532,27 @@ class AdmissionCheck:
         over without its data.
         """
         raft = self._raft
-        is_new = greeting.store.id not in self._forked_at
-        self._forked_at[greeting.store.id] = raft.now
+        is_new = greeting.directory.id not in self._forked_at
+        self._forked_at[greeting.directory.id] = raft.now
         if greeting.leader == peer and raft.leader in (0, peer):
             self._start_over(standing.AHEAD_OF_CLUSTER, (peer, greeting))
         elif is_new and raft.role is Role.LEADER and not raft.may_be_member(peer):
             self._host.report_lost_writes(peer)
 
     def _hear_rival(self, sender: NodeId, greeting: Greeting) -> None:
-        other = greeting.history or LEGACY
+        other = greeting.lineage or LEGACY
         is_same_cluster = greeting.cluster_id == self._cluster_id
         if is_same_cluster and other.id == LEGACY_ID and self._is_kin(sender, greeting):
             # The peer has the same lineage but lacks its id. The peer adopts the id when it hears from this node.
             return
-        is_related = is_same_cluster or self._claims_this_node(greeting) or sender in self._raft.store_records
+        is_related = is_same_cluster or self._claims_this_node(greeting) or sender in self._raft.directory_records
         self._rivals[sender] = _Rival(greeting, self._raft.now, is_related)
         cluster = (sender, greeting) if greeting.is_formed else None
-        if greeting.invited == self._raft.store.id or self._has_nothing_to_lose(sender, greeting):
+        if greeting.invited == self._raft.directory.id or self._has_nothing_to_lose(sender, greeting):
             self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
         elif is_related and greeting.leader and self._was_begun_beside(sender, greeting):
             if self._has_data:
-                self._save(replace(self.history, is_superseded=True))
+                self._save(replace(self.lineage, is_superseded=True))
             if self._rejoins:
                 self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
 
@@ -559,8 +561,8 @@ class AdmissionCheck:
 
         The result is True only if this node has no data.
         """
-        own = self.history
-        other = greeting.history or LEGACY
+        own = self.lineage
+        other = greeting.lineage or LEGACY
         founders = self._raft.conf.founders
         if own.id in (0, LEGACY_ID) or own.origin not in (0, other.origin) or self._has_data or other.is_superseded:
             return False
@@ -579,12 +581,12 @@ class AdmissionCheck:
             # If this node follows the leader of a formed cluster, return False. The members that have that cluster's
             # data decide which lineage began later.
             return not self._follows_formed_cluster
-        own = self.history
-        other = greeting.history or LEGACY
+        own = self.lineage
+        other = greeting.lineage or LEGACY
         # Lineage A is older than lineage B if one of A's registered voters went on to begin B. That does not follow if
         # the voter joined B only after B was formed (`is_latecomer`), because A may then be the later lineage, from
         # which the voter has returned.
-        claims_rival = rival in self._raft.store_records
+        claims_rival = rival in self._raft.directory_records
         is_claimed = self._claims_this_node(greeting)
         if claims_rival != is_claimed and not (other if claims_rival else own).is_latecomer:
             return is_claimed
@@ -595,24 +597,24 @@ class AdmissionCheck:
 
         A leader of an older version sends no lineage. The lineage is then taken from one of its followers, if possible.
         """
-        followers = [other.history for other in self._greetings.values() if other.is_formed and other.history]
-        self._bind(greeting.history or next(iter(followers), LEGACY))
+        followers = [other.lineage for other in self._greetings.values() if other.is_formed and other.lineage]
+        self._bind(greeting.lineage or next(iter(followers), LEGACY))
 
     def _follows_older_peer(self, greeting: Greeting) -> bool:
         """Return whether the leader named in `greeting` runs an older version, and is connected to this node too."""
-        return any(caller.node == greeting.leader and caller.greeting.history is None for caller in self.callers)
+        return any(caller.node == greeting.leader and caller.greeting.lineage is None for caller in self.callers)
 
-    def _bind(self, history: History) -> None:
-        self._save(replace(history, is_latecomer=self._is_latecomer, is_superseded=False))
+    def _bind(self, lineage: Lineage) -> None:
+        self._save(replace(lineage, is_latecomer=self._is_latecomer, is_superseded=False))
         # Forget which peers have refused this node as a non-member, because they may belong to another lineage.
         self._removed_by.clear()
         self._host.greet_again()
         self.update()
 
-    def _save(self, history: History) -> None:
-        if history != self.history:
-            self.history = history
-            self._host.save_history(history)
+    def _save(self, lineage: Lineage) -> None:
+        if lineage != self.lineage:
+            self.lineage = lineage
+            self._host.save_lineage(lineage)
 
     def _start_over(self, cause: Standing, cluster: tuple[NodeId, Greeting] | None) -> None:
         if not self._start_over_cause:
@@ -622,15 +624,15 @@ class AdmissionCheck:
 
     # Inputs from the node.
 
-    def begin_history(self) -> None:
+    def begin_lineage(self) -> None:
         """Begin a new lineage with a random id, or adopt `LEGACY` if an older version has set up the cluster.
 
         A leader without a lineage must call this before its first entry.
         """
-        history_id, now_s = self._host.new_history()
+        lineage_id, now_s = self._host.new_lineage()
         # A cluster without founding members was set up by an older version, which may still run on other members. Such
         # a cluster keeps the `LEGACY` lineage.
-        self._bind(replace(self.history, id=history_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
+        self._bind(replace(self.lineage, id=lineage_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
 
     def _cloned_election_context(self) -> bytes | None:
         """Return the command that raises the revision when the cluster starts from copied data directories.
@@ -670,7 +672,7 @@ class AdmissionCheck:
         """If `member` runs in another lineage, invite it to set its data aside and join this cluster."""
         rival = self._rivals.get(member)
         if rival is not None:
-            self._invited[member] = rival.greeting.store.id
+            self._invited[member] = rival.greeting.directory.id
 
     def update(self) -> None:
         """Recompute this node's admission status, and end the streams that are no longer admitted.
@@ -681,16 +683,16 @@ class AdmissionCheck:
         if self._follows_formed_cluster:
             self._leader_seen_at = raft.now
         self._rivals = {peer: rival for peer, rival in self._rivals.items() if rival.heard_at > self._silent_before}
-        if self._is_latecomer and self.history.id and raft.conf.founders:
-            self._save(replace(self.history, is_latecomer=True))
+        if self._is_latecomer and self.lineage.id and raft.conf.founders:
+            self._save(replace(self.lineage, is_latecomer=True))
         if self._greeted_as_formed != self._is_formed:
             self._greeted_as_formed = self._is_formed
             self._host.greet_again()
         raft.bar("" if self._may(Act.LEAD) else "its data must not be used to lead")
-        self._trusted_id = self.history.id if self.history.id and self._may(Act.VOTE) else -1
+        self._trusted_id = self.lineage.id if self.lineage.id and self._may(Act.VOTE) else -1
         for caller in list(self.callers):
             greeting = caller.greeting
-            is_refused = greeting.store.id in self._forked_at or self._is_foreign(caller.node, greeting)
+            is_refused = greeting.directory.id in self._forked_at or self._is_foreign(caller.node, greeting)
             if not self._may(Act.TALK) or is_refused or self._is_long_removed(caller):
                 self._close(caller)
         self._update_standing()
@@ -734,8 +736,8 @@ class AdmissionCheck:
             greeting
             for greeting, _, is_related in self._rivals.values()
             if is_related
-            and not (other := greeting.history or LEGACY).is_superseded
-            and (greeting.has_data or greeting.history is None or other.origin not in (0, self.history.origin))
+            and not (other := greeting.lineage or LEGACY).is_superseded
+            and (greeting.has_data or greeting.lineage is None or other.origin not in (0, self.lineage.origin))
         ]
 
     def _must_not_form(self) -> bool:
@@ -747,7 +749,7 @@ class AdmissionCheck:
         return self._is_latecomer or is_beside_rival
 
     def _must_not_lead(self) -> bool:
-        own = self.history
+        own = self.lineage
         is_unbound_beside_backup = self._has_met_backup and not (own.id or own.origin)
         # This node may have adopted the lineage of a leader that was restored from a backup. It then lacks the backup's
         # data until it has received a snapshot.
@@ -755,7 +757,7 @@ class AdmissionCheck:
         return self._must_not_form() or is_unbound_beside_backup or lacks_backup
 
     def _must_not_vote(self) -> bool:
-        return self._is_waiting_for_greetings() or (not self.history.id and self._must_not_form())
+        return self._is_waiting_for_greetings() or (not self.lineage.id and self._must_not_form())
 
     def _is_waiting_for_greetings(self) -> bool:
         """Return whether this node has only just started, and must wait for the other voters before it votes.
@@ -777,7 +779,7 @@ class AdmissionCheck:
 
     def _is_superseded(self) -> bool:
         """Return whether this node has abandoned its lineage in favor of another, whether or not the node had data."""
-        return self.history.is_superseded or self._start_over_cause == standing.BESIDE_RUNNING_CLUSTER
+        return self.lineage.is_superseded or self._start_over_cause == standing.BESIDE_RUNNING_CLUSTER
 
     def _is_beside_leader(self) -> bool:
         is_leaderless = self._leader_seen_at is None or self._is_stuck()
@@ -795,7 +797,7 @@ class AdmissionCheck:
 
     def _is_off_record(self) -> bool:
         raft = self._raft
-        if raft.store_records:
+        if raft.directory_records:
             return not raft.on_record and raft.conf.is_voter(raft.node_id) and not raft.cloned_election
         return self._is_unrecorded or (self._is_latecomer and self._is_stuck() and not self._is_formed)
 
@@ -828,9 +830,9 @@ class AdmissionCheck:
         if member == self._raft.node_id:
             return self.standing.reason
         if member in self._rivals:
-            return standing.OTHER_HISTORY
-        record = self._raft.store_records.get(member)
+            return standing.OTHER_LINEAGE
+        record = self._raft.directory_records.get(member)
         greeting = self._greetings.get(member)
         if record is None or greeting is None:
             return ""
-        return standing.NOT_ON_RECORD if record.store != greeting.store.id else ""
+        return standing.NOT_ON_RECORD if record.directory != greeting.directory.id else ""

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftkv._pb.cluster_pb2 import Member, MemberListResponse
 from raftkv.raft.types import NodeId
-from raftkv.replica.admission.history import LEGACY_ID
+from raftkv.replica.admission.lineage import LEGACY_ID
 
 
 class DamagedMember(NamedTuple):
@@ -23,14 +23,14 @@ class DamagedMember(NamedTuple):
     """The node's name, from its settings. In contrast, `cluster_id` and `node_id` come from its data directory, which
     may belong to another node.
     """
-    history_id: int
+    lineage_id: int
     """The id of the node's lineage; 0 if it cannot be read."""
 
     def objection_to(self, answer: MemberListResponse) -> str:
         """Return why a voter's member list does not count as a confirmation that the data may be given up, or ""."""
         if answer.header.cluster_id != self.cluster_id:
             return f"it is in cluster {answer.header.cluster_id:x}, and the data is of cluster {self.cluster_id:x}"
-        if self.can_compare_history(answer) and answer.history != self.history_id:
+        if self.can_compare_lineage(answer) and answer.history != self.lineage_id:
             return "its data comes from another bootstrap, restore or recovery"
         names = {member.ID: member.name for member in answer.members}
         if self.node_id not in names:
@@ -39,9 +39,9 @@ class DamagedMember(NamedTuple):
             return f"in its cluster, the data belongs to {names[self.node_id] or 'a member without a name'}"
         return "its own data is damaged or differs" if answer.is_unsound else ""
 
-    def can_compare_history(self, answer: MemberListResponse) -> bool:
+    def can_compare_lineage(self, answer: MemberListResponse) -> bool:
         """Return whether the lineage ids of both this node and the responding member are known."""
-        return min(self.history_id, answer.history) > LEGACY_ID
+        return min(self.lineage_id, answer.history) > LEGACY_ID
 
     def witnesses(self, answer: MemberListResponse) -> tuple[list[Member], int]:
         """Return the other voters, which are to be asked, and the number of confirmations that is needed from them."""

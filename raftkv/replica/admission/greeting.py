@@ -1,8 +1,8 @@
 """`Greeting`: what a node says of itself to one peer.
 
-A node sends a greeting when it opens a stream, and again on that stream when its lineage (`History`) changes. A node
+A node sends a greeting when it opens a stream, and again on that stream when its `Lineage` changes. A node
 that refuses a stream responds with its own greeting, so two nodes learn of each other even if only one of them dials.
-The refusal's `Verdict` tells the refused node whether it has to act on the refusal.
+The refusal's `GreetingVerdict` tells the refused node whether it has to act on the refusal.
 
 A greeting may arrive long after it was sent. So it never proves that its sender lacks something.
 """
@@ -13,8 +13,18 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from raftkv.raft.types import UNKNOWN_STORE, EntryMark, Index, NodeId, Promise, Store, StoreId, Term, TermStart
-from raftkv.replica.admission.history import History
+from raftkv.raft.types import (
+    UNKNOWN_DIRECTORY,
+    DirectoryId,
+    DirectoryIdentity,
+    EntryMark,
+    Index,
+    NodeId,
+    Promise,
+    Term,
+    TermStart,
+)
+from raftkv.replica.admission.lineage import Lineage
 
 _NO_PROMISE = Promise()
 _NO_ENTRY = EntryMark()
@@ -29,7 +39,7 @@ class Greeting:
     """Where the sender listens for peers."""
     level: int = 0
     """The sender's feature level, which says what kinds of log entries its version understands."""
-    store: Store = UNKNOWN_STORE
+    directory: DirectoryIdentity = UNKNOWN_DIRECTORY
     term: Term = 0
     last: Index = 0
     """The last index of the sender's durable log."""
@@ -38,7 +48,7 @@ class Greeting:
     yours: Promise = _NO_PROMISE
     """The receiver's data directory as registered at the sender, and the term and index that the directory reached."""
 
-    history: History | None = None
+    lineage: Lineage | None = None
     applied: Index = 0
     """The log index up to which the sender has applied membership changes."""
     committed: EntryMark = _NO_ENTRY
@@ -54,7 +64,7 @@ class Greeting:
 
     A leader shows that a majority of the voters survives.
     """
-    invited: StoreId = 0
+    invited: DirectoryId = 0
     """The id of the receiver's data directory, if an operator has told the receiver to join the sender's cluster.
 
     The receiver then sets aside its data, which belongs to another lineage. Otherwise the value is 0.
@@ -66,7 +76,7 @@ class Greeting:
     """
 
 
-class Verdict(enum.Enum):
+class GreetingVerdict(enum.Enum):
     """The reasons for refusing a stream that the refused node has to act on. NONE stands for all other reasons."""
 
     NONE = ""
@@ -80,6 +90,6 @@ class GreetingRefusal(NamedTuple):
     """The response to a peer whose greeting is not admitted."""
 
     reason: str
-    verdict: Verdict = Verdict.NONE
+    verdict: GreetingVerdict = GreetingVerdict.NONE
     greeting: Greeting | None = None
     """The greeting of the refusing node; None if that node runs an older version."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 # These strings are shown in the member list, the status and the health checks.
 NOT_ON_RECORD = "store not on record"
 NOT_A_MEMBER = "not a member"
-OTHER_HISTORY = "another history"
+OTHER_LINEAGE = "another history"
 LOST_WRITES = "has writes that the cluster lacks"
 
 
@@ -85,14 +85,14 @@ WITHHOLDS_VOTE = Standing(
     Remedy.START_OR_RECOVER,
 )
 BESIDE_RUNNING_CLUSTER = Standing(
-    OTHER_HISTORY,
+    OTHER_LINEAGE,
     "other_history",
     "this node's data comes from another bootstrap, restore or recovery than the cluster that runs at its members' "
     "addresses. The node does not serve clients, and keeps its data",
     Remedy.GIVE_WAY,
 )
 BESIDE_OTHER_DATA = Standing(
-    OTHER_HISTORY,
+    OTHER_LINEAGE,
     "other_history",
     "another member has data of another bootstrap, restore or recovery, or has committed other entries, because a disk "
     "was rolled back, and neither side has a leader. This node does not serve clients, and keeps its data",

@@ -23,7 +23,7 @@ import structlog
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv.common.conditions import CONDITIONS
 from raftkv.common.own_files import is_plain_file, remove_own_file, write_own_file
-from raftkv.raft.room import Room, Space, Verdict
+from raftkv.raft.room import Room, Space, SpaceVerdict
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoSpace, OutOfService, RequestError
 from raftkv.server.tasks import Spawn
@@ -91,7 +91,7 @@ class DiskAlarm:
         budget = self._storage.budget
         room.has_alarm = storage.machine.alarms.is_out_of_space
         room.snapshot_bytes = storage.snapshot_bytes()
-        budget.is_shielded = budget.is_full and room.verdict != Verdict.NONE and not self._is_leader()
+        budget.is_shielded = budget.is_full and room.verdict != SpaceVerdict.NONE and not self._is_leader()
         if budget.is_full:
             capacity = budget.capacity(
                 file_bytes=file_bytes,
@@ -185,7 +185,7 @@ class DiskAlarm:
         self._end_at = math.inf
         # Tell the other nodes that the alarm is for the disks only if the leader has reported the shortage (`LACKING`).
         # Otherwise they do not know of the shortage, and would end the alarm at once.
-        is_known = self._room.verdict == Verdict.LACKING and not self._is_full_in_secret
+        is_known = self._room.verdict == SpaceVerdict.LACKING and not self._is_full_in_secret
         await self._set(AlarmRequest.ACTIVATE, for_disks=for_disks and is_known)
         raise NoSpace
 

@@ -70,7 +70,7 @@ class HistoryCompactor:
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
         self._auto_compaction = None
         if retention is not None:
-            ages = revision_ages.load(storage.directory, storage.store.id, storage.machine.revision)
+            ages = revision_ages.load(storage.directory, storage.directory_identity.id, storage.machine.revision)
             self._auto_compaction = AutoCompaction(retention, self._clock(), ages)
         self._compaction_lock = asyncio.Lock()  # held by `make_room`
         # `_compaction_lock` keeps the runs of this job from overlapping with each other, and with the compactions that
@@ -89,7 +89,9 @@ class HistoryCompactor:
         if revision is not None:
             self._start_auto_compaction(schedule, revision)
         if ages := schedule.ages_to_save(now):
-            self._executor.submit(revision_ages.save, self._storage.directory, self._storage.store.id, ages)
+            self._executor.submit(
+                revision_ages.save, self._storage.directory, self._storage.directory_identity.id, ages
+            )
 
     def check_quota(self, *, is_leader: bool) -> None:
         """On the leader, start compacting old history if the state is approaching its quota."""

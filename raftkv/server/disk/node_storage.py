@@ -29,7 +29,7 @@ from raftkv.common import journal
 from raftkv.common.node_files import DATABASE
 from raftkv.common.own_files import remove_folder, write_own_file
 from raftkv.common.safe_messages import safe_message_of
-from raftkv.raft.types import ConfState, NodeId, Store
+from raftkv.raft.types import ConfState, DirectoryIdentity, NodeId
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.budget import DiskBudget
 from raftkv.server.disk.damage import damage_in, report_failed_reads
@@ -39,7 +39,7 @@ from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.state.machine import Results, StateMachine
 from raftkv.state.writing import unfinished
-from raftkv.storage import ballast, set_aside, store_identity, uncut_state
+from raftkv.storage import ballast, identity_file, set_aside, uncut_state
 from raftkv.storage.data_dir import (
     GROWTH_NAME,
     UNCUT_NAME,
@@ -183,13 +183,13 @@ class NodeStorage:
         # A boot count of 1 means that the log is open for the first time.
         is_new = self.log.boot_count == 1
         # This reads or creates the directory's id.
-        claim = store_identity.claim(self.directory, watermark, new=is_new, batch=self.log.batch_at_open)
+        claim = identity_file.claim(self.directory, watermark, new=is_new, batch=self.log.batch_at_open)
         self.log.start_marking()
-        self._awaiting_store = set_aside.claim_successor(
-            self.directory, claim.store.id, is_empty=not self.log.last_index()
+        self._awaiting_directory = set_aside.claim_successor(
+            self.directory, claim.directory_identity.id, is_empty=not self.log.last_index()
         )
         self._identity_repaired = claim.repaired
-        self.store = claim.store
+        self.directory_identity = claim.directory_identity
         """The id of this node's data directory, by which the cluster detects a replaced disk."""
         self.is_copy = claim.copied
         """True if the directory turned out to be a copy of another one and was therefore given a new id."""
@@ -281,15 +281,17 @@ class NodeStorage:
         remove_node(self.directory)
         return LogStore.open(path, expected_identity, create=True)
 
-    def renew_store(self) -> Store:
+    def renew_directory_id(self) -> DirectoryIdentity:
         """Give this directory a new id. Call this if the directory has lost entries that the node had acknowledged."""
-        self.store = store_identity.assign_new_id(self.directory, watermark_path(self.directory / "log"), self.store)
-        return self.store
+        self.directory_identity = identity_file.assign_new_id(
+            self.directory, watermark_path(self.directory / "log"), self.directory_identity
+        )
+        return self.directory_identity
 
     @property
     def awaits_readmission(self) -> bool:
         """Whether this data directory has replaced data that was set aside, and has not been registered yet."""
-        return self._awaiting_store == self.store.id
+        return self._awaiting_directory == self.directory_identity.id
 
     def note_readmission(self) -> None:
         """Record that the cluster has registered this data directory.
@@ -297,8 +299,8 @@ class NodeStorage:
         The node then no longer asks for readmission by itself. If its disk is replaced later, the node asks only if an
         operator allows it.
         """
-        self._awaiting_store = 0
-        set_aside.forget_successor(self.directory, self.store.id)
+        self._awaiting_directory = 0
+        set_aside.forget_successor(self.directory, self.directory_identity.id)
 
     def _open_installed_state(self, name: str) -> StateStore:
         return StateStore.open(self.directory / name, create=False, extra_tables=extra_tables_max())

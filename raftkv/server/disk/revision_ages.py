@@ -19,7 +19,7 @@ _CHECKSUM = struct.Struct(">I")
 _AGE = struct.Struct(">dq")
 
 
-def load(data_dir: Path, store_id: int, revision: int) -> list[RevisionAge]:
+def load(data_dir: Path, directory_id: int, revision: int) -> list[RevisionAge]:
     """Return the saved ages of revisions.
 
     The list is empty if the file is damaged, or was saved for another data directory id, for example before a restore.
@@ -30,19 +30,19 @@ def load(data_dir: Path, store_id: int, revision: int) -> list[RevisionAge]:
     """
     with contextlib.suppress(OSError, struct.error):
         data = (data_dir / _NAME).read_bytes()
-        if data.startswith(_checksum(store_id, body := data[_CHECKSUM.size :])):
+        if data.startswith(_checksum(directory_id, body := data[_CHECKSUM.size :])):
             return [RevisionAge(age_s, min(saved, revision)) for age_s, saved in _AGE.iter_unpack(body)]
     return []
 
 
-def save(data_dir: Path, store_id: int, ages: Sequence[RevisionAge]) -> None:
+def save(data_dir: Path, directory_id: int, ages: Sequence[RevisionAge]) -> None:
     """Replace the saved ages of revisions. On a full disk, the old file stays, and makes the revisions seem younger."""
     body = b"".join(_AGE.pack(*each) for each in ages)
     unfinished = data_dir / f"{_NAME}.tmp"
     with contextlib.suppress(OSError):
-        write_own_file(unfinished, _checksum(store_id, body) + body)
+        write_own_file(unfinished, _checksum(directory_id, body) + body)
         unfinished.replace(data_dir / _NAME)
 
 
-def _checksum(store_id: int, body: bytes) -> bytes:
-    return _CHECKSUM.pack(zlib.crc32(b"%d " % store_id + body))
+def _checksum(directory_id: int, body: bytes) -> bytes:
+    return _CHECKSUM.pack(zlib.crc32(b"%d " % directory_id + body))

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import structlog
 
 from raftkv.raft.types import NodeId
-from raftkv.server.health.verdict import STARTING, Verdict
+from raftkv.server.health.verdict import STARTING, HealthVerdict
 from raftkv.server.tasks import Clock
 
 DISK_STALLED_S = 1.0
@@ -37,9 +37,9 @@ class ServingStatus:
         self._had_leader = False
         self.on_change: Callable[[frozenset[str]], None] = lambda reasons: None
         """Called with the new reasons when they change."""
-        self.verdict = Verdict(frozenset((STARTING,)))
+        self.verdict = HealthVerdict(frozenset((STARTING,)))
 
-    def update(self, verdict: Verdict) -> None:
+    def update(self, verdict: HealthVerdict) -> None:
         """Store the new health verdict. If its reasons have changed, log them and call `on_change`."""
         previous, self.verdict = self.verdict, verdict
         if verdict.reasons != previous.reasons:

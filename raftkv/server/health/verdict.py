@@ -75,7 +75,7 @@ class Facts:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class HealthVerdict:
     """A node's health status: why it is not ready, and which calls it can still serve.
 
     `out_of_service` and `stuck` each hold the reason why the node is in that state, or "" if it is not.
@@ -93,7 +93,7 @@ class Verdict:
             raise OutOfService(self.out_of_service)
 
 
-def judge(facts: Facts) -> Verdict:
+def judge(facts: Facts) -> HealthVerdict:
     """Compute a node's health status from the facts about the node."""
     out_of_service, offers = _refusal(facts)
     progress = "" if facts.is_left_out else facts.read_failure or facts.read_delay
@@ -109,7 +109,7 @@ def judge(facts: Facts) -> Verdict:
     # A node that is `stuck` rejects some calls because its own reads do not complete. Only a follower can count as
     # stuck, so the leader still accepts calls even if the whole cluster is slow.
     stuck = facts.read_failure if facts.follows_leader and not out_of_service else ""
-    return Verdict(frozenset(found - {""}), out_of_service, offers, stuck)
+    return HealthVerdict(frozenset(found - {""}), out_of_service, offers, stuck)
 
 
 def _refusal(facts: Facts) -> tuple[str, Needs]:

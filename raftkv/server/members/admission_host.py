@@ -11,11 +11,11 @@ import structlog
 
 from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.raft.core import Raft
-from raftkv.raft.types import NodeId, Store, TermStart
+from raftkv.raft.types import DirectoryIdentity, NodeId, TermStart
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting
-from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
+from raftkv.replica.admission.lineage import LEGACY_ID, Lineage, lineage_at_start
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.disk.log_compaction import WriteLog
@@ -71,7 +71,7 @@ class NodeAdmissionHost:
         self._logged_rivals: set[NodeId] = set()
         self.admission_check = AdmissionCheck(
             raft,
-            history_at_start(storage.log.history, storage.log, storage.machine.rolling_hash),
+            lineage_at_start(storage.log.lineage, storage.log, storage.machine.rolling_hash),
             self,
             cluster_id=storage.identity.cluster_id,
             incarnation=incarnation,
@@ -86,7 +86,7 @@ class NodeAdmissionHost:
         The status says what is wrong with the node's membership or data, if anything, and what the remedy is.
         """
         self.admission_check.update()
-        if self._storage.awaits_readmission and self._raft.store_records and self._raft.on_record:
+        if self._storage.awaits_readmission and self._raft.directory_records and self._raft.on_record:
             self._storage.note_readmission()
         self._log_standing()
         return self.admission_check.standing
@@ -94,7 +94,7 @@ class NodeAdmissionHost:
     def _log_standing(self) -> None:
         previous = self._logged
         current = self.admission_check.standing
-        rivals = self.admission_check.rivals if current.reason == standing.OTHER_HISTORY else []
+        rivals = self.admission_check.rivals if current.reason == standing.OTHER_LINEAGE else []
         if current == previous and self._logged_rivals.issuperset(rivals):
             return
         self._logged = current
@@ -111,12 +111,12 @@ class NodeAdmissionHost:
         if current.reason == standing.NOT_ON_RECORD != previous.reason:
             self._on_votes_ignored()
 
-    def save_history(self, history: History) -> None:
+    def save_lineage(self, lineage: Lineage) -> None:
         log = self._storage.log
-        self._write_log(lambda: log.save_history(history.encode()))
-        structlog.get_logger().info("history", id=f"{history.id:x}", superseded=history.is_superseded)
+        self._write_log(lambda: log.save_lineage(lineage.encode()))
+        structlog.get_logger().info("history", id=f"{lineage.id:x}", superseded=lineage.is_superseded)
 
-    def new_history(self) -> tuple[int, int]:
+    def new_lineage(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + self._environment.random.getrandbits(63), max(0, int(self._environment.wall_clock()))
 
     def term_starts(self) -> Sequence[TermStart]:
@@ -130,14 +130,14 @@ class NodeAdmissionHost:
     def machine(self) -> StateMachine:
         return self._storage.machine
 
-    def renew_store(self, witness: NodeId) -> Store:
+    def renew_directory_id(self, witness: NodeId) -> DirectoryIdentity:
         structlog.get_logger().error(
             "store_lost",
             peer=f"{witness:x}",
             has=self._raft.log.durable,
             detail="the data directory was rolled back: it lacks a term or entries that this peer knows it had",
         )
-        return self._storage.renew_store()
+        return self._storage.renew_directory_id()
 
     def redial(self) -> None:
         self._peers.redial()
@@ -171,7 +171,7 @@ class NodeAdmissionHost:
         storage = self._storage
         raft = self._raft
         facts: dict[str, object] = {
-            "cause": set_aside.LOST_WRITES if cause.reason == standing.LOST_WRITES else set_aside.OTHER_HISTORY,
+            "cause": set_aside.LOST_WRITES if cause.reason == standing.LOST_WRITES else set_aside.OTHER_LINEAGE,
             "committed": has_data,
             "term": raft.term,
             "index": raft.commit,

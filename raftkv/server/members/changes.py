@@ -34,7 +34,7 @@ from raftkv.common import time_limits
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
-from raftkv.replica.admission.standing import OTHER_HISTORY
+from raftkv.replica.admission.standing import OTHER_LINEAGE
 from raftkv.server.errors import (
     InvalidField,
     InvalidMemberUrls,
@@ -212,9 +212,9 @@ class MemberChanges:
         other_joining_ids = [
             other_id
             for other_id, progress in node.members.peer_progress().items()
-            if other_id in node.conf.joining and other_id != member_id and progress.active and progress.store.id
+            if other_id in node.conf.joining and other_id != member_id and progress.active and progress.directory.id
         ]
-        is_foreign_learner = member.is_learner and member.standing == OTHER_HISTORY
+        is_foreign_learner = member.is_learner and member.standing == OTHER_LINEAGE
         # A joining member is already waiting for its promotion, so only other members need a change.
         if member_id not in node.conf.joining and not is_foreign_learner:
             if member.is_learner:
@@ -247,9 +247,9 @@ class MemberChanges:
         if self._node.leader != self._node.node_id:
             raise NotLeader(self._node.leader)
         # `conf.founders` lists the members that bootstrap a new cluster. When bootstrapping ends, that list is cleared,
-        # and `conf.stores` registers the voters' data directories. If both are empty, a member runs a version that is
-        # too old to support this registration.
-        if not self._node.conf.stores and not self._node.conf.founders:
+        # and `conf.directories` registers the voters' data directories. If both are empty, a member runs a version that
+        # is too old to support this registration.
+        if not self._node.conf.directories and not self._node.conf.founders:
             raise WrongVersion("a member runs an older version of raftkv: upgrade all nodes before changing members")
 
     async def _reject_node_of_any_cluster(self, address: str) -> None:

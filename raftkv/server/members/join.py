@@ -306,7 +306,7 @@ class MemberListService:
                 Member(ID=member.member_id, name=member.name, peerURLs=member.peer_urls, isLearner=member.is_learner)
                 for member in node.members.all()
             ],
-            history=node.history_id,
+            history=node.lineage_id,
             is_unsound=node.machine.soundness.is_unsound,
         )
         response.header.cluster_id = node.cluster_id

@@ -19,7 +19,7 @@ from typing import Any
 
 from raftkv._pb import raft_pb2 as pb
 from raftkv.raft import messages as raft_messages
-from raftkv.raft.types import ConfState, Entry, EntryKind, SnapshotMeta, StoreRecord
+from raftkv.raft.types import ConfState, DirectoryRecord, Entry, EntryKind, SnapshotMeta
 from raftkv.replica.corruption_check import CheckMessage, Sentence, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.replica.effects import Forward
 from raftkv.replica.effects import PeerMessage as ReplicaMessage
@@ -357,7 +357,9 @@ def conf_to_wire(conf: ConfState) -> pb.ConfState:
         learners_next=conf.learners_next,
         auto_leave=conf.auto_leave,
         joining=conf.joining,
-        stores=[pb.StoreRecord(node=record.node, store=record.store, last=record.last) for record in conf.stores],
+        stores=[
+            pb.StoreRecord(node=record.node, store=record.directory, last=record.last) for record in conf.directories
+        ],
         founders=conf.founders,
         copies=conf.copies_needed,
     )
@@ -371,7 +373,7 @@ def conf_from_wire(proto: pb.ConfState) -> ConfState:
         learners_next=tuple(proto.learners_next),
         auto_leave=proto.auto_leave,
         joining=tuple(proto.joining),
-        stores=tuple([StoreRecord(record.node, record.store, record.last) for record in proto.stores]),
+        directories=tuple([DirectoryRecord(record.node, record.store, record.last) for record in proto.stores]),
         founders=tuple(proto.founders),
         copies_needed=proto.copies,
     )

@@ -13,11 +13,11 @@ form three groups. Older versions of raftkv send only the first one or two group
     raftkv-level      which log entries the caller understands; see `raftkv.replica.levels`
     raftkv-address    where the caller listens for peers
 
-    raftkv-history    the fields of the caller's `History`, which identifies the lineage of its data
+    raftkv-history    the fields of the caller's `Lineage`
     raftkv-entries    the index, term and checksum of the caller's last committed entry and of its last entry
     raftkv-standing   the remaining fields of `Greeting`
     raftkv-terms      the fields of each `TermStart`; optional
-    raftkv-verdict    in a refusal: the `Verdict`, a reason that the refused node has to act on
+    raftkv-verdict    in a refusal: the `GreetingVerdict`, a reason that the refused node has to act on
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from itertools import chain
 import grpc
 
 import raftkv
-from raftkv.raft.types import EntryMark, Promise, Store, TermStart
-from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
-from raftkv.replica.admission.history import History
+from raftkv.raft.types import DirectoryIdentity, EntryMark, Promise, TermStart
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
+from raftkv.replica.admission.lineage import Lineage
 from raftkv.rpc.call import CallStatus
 
 BLANK = "blank"
@@ -45,17 +45,17 @@ def to_headers(greeting: Greeting) -> tuple[tuple[str, str], ...]:
     flags = (greeting.has_data, greeting.is_formed, greeting.leader)
     headers = [
         ("raftkv-cluster", _format([greeting.cluster_id])),
-        ("raftkv-store", _format([greeting.store.id, *greeting.store.origins])),
+        ("raftkv-store", _format([greeting.directory.id, *greeting.directory.origins])),
         ("raftkv-log", BLANK if greeting.blank else _format([greeting.term, greeting.last])),
         ("raftkv-version", raftkv.__version__),
         ("raftkv-level", _format([greeting.level])),
         ("raftkv-address", greeting.address),
     ]
-    if yours.store:
-        headers.append(("raftkv-yours", _format([yours.store, yours.last])))
-    if greeting.history is not None:
+    if yours.directory:
+        headers.append(("raftkv-yours", _format([yours.directory, yours.last])))
+    if greeting.lineage is not None:
         headers += [
-            ("raftkv-history", _format(astuple(greeting.history))),
+            ("raftkv-history", _format(astuple(greeting.lineage))),
             ("raftkv-entries", _format([*greeting.committed, *greeting.newest])),
             ("raftkv-standing", _format([greeting.applied, yours.term, greeting.invited, *flags])),
         ]
@@ -73,30 +73,30 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
     cluster_id, *_ = _parse(headers, "raftkv-cluster", 1)
     if "raftkv-store" not in headers:
         return Greeting(cluster_id=cluster_id)
-    store_id, *previous_ids = _parse(headers, "raftkv-store", 1)
+    directory_id, *previous_ids = _parse(headers, "raftkv-store", 1)
     blank = headers.get("raftkv-log", BLANK) == BLANK
     term, last, *_ = (0, 0) if blank else _parse(headers, "raftkv-log", 2)
-    your_store, your_last, *_ = _parse(headers, "raftkv-yours", 2) if "raftkv-yours" in headers else (0, 0)
+    your_directory, your_last, *_ = _parse(headers, "raftkv-yours", 2) if "raftkv-yours" in headers else (0, 0)
     greeting = Greeting(
         cluster_id=cluster_id,
         address=headers.get("raftkv-address", ""),
         level=_parse(headers, "raftkv-level", 1)[0] if "raftkv-level" in headers else 1,
-        store=Store(store_id, origins=tuple(previous_ids)),
+        directory=DirectoryIdentity(directory_id, origins=tuple(previous_ids)),
         term=term,
         last=last,
         blank=blank,
-        yours=Promise(your_store, last=your_last),
+        yours=Promise(your_directory, last=your_last),
     )
     if "raftkv-history" not in headers:
         return greeting
-    history_id, began_s, origin, base, is_latecomer, is_superseded, *_ = _parse(headers, "raftkv-history", 6)
+    lineage_id, began_s, origin, base, is_latecomer, is_superseded, *_ = _parse(headers, "raftkv-history", 6)
     entries = _parse(headers, "raftkv-entries", 6)
     applied, your_term, invited, has_data, is_formed, leader, *_ = _parse(headers, "raftkv-standing", 6)
     terms = _parse(headers, "raftkv-terms", 4) if "raftkv-terms" in headers else []
     return replace(
         greeting,
-        yours=Promise(your_store, your_term, your_last),
-        history=History(history_id, began_s, origin, base, bool(is_latecomer), bool(is_superseded)),
+        yours=Promise(your_directory, your_term, your_last),
+        lineage=Lineage(lineage_id, began_s, origin, base, bool(is_latecomer), bool(is_superseded)),
         applied=applied,
         committed=EntryMark(*entries[:3]),
         newest=EntryMark(*entries[3:6]),
@@ -111,7 +111,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
 def to_status(refusal: GreetingRefusal) -> CallStatus:
     """Return the gRPC status with which this node ends a peer's call after refusing its greeting."""
     trailers = () if refusal.greeting is None else to_headers(refusal.greeting)
-    if refusal.verdict is not Verdict.NONE:
+    if refusal.verdict is not GreetingVerdict.NONE:
         trailers += (("raftkv-verdict", refusal.verdict.value),)
     return CallStatus(grpc.StatusCode.FAILED_PRECONDITION, refusal.reason, trailers)
 
@@ -122,7 +122,7 @@ def from_status(status: CallStatus) -> GreetingRefusal:
     refusal = GreetingRefusal(status.reason)
     with contextlib.suppress(ValueError):
         refusal = refusal._replace(greeting=from_headers(trailers))
-        refusal = refusal._replace(verdict=Verdict(trailers.get("raftkv-verdict", "")))
+        refusal = refusal._replace(verdict=GreetingVerdict(trailers.get("raftkv-verdict", "")))
     return refusal
 
 

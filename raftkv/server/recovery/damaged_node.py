@@ -17,7 +17,7 @@ from raftkv._pb.cluster_pb2 import MemberListResponse
 from raftkv.common import time_limits
 from raftkv.common.safe_messages import SafeToLog
 from raftkv.replica.admission.damaged import DamagedMember
-from raftkv.replica.admission.history import History
+from raftkv.replica.admission.lineage import Lineage
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.dialing import Dial
 from raftkv.server.environment import Environment
@@ -29,7 +29,7 @@ from raftkv.state.store import StateDamaged
 from raftkv.storage import set_aside
 from raftkv.storage.data_dir import read_peers
 from raftkv.storage.errors import MAJORITY_LOST_ADVICE, REPLACE_NODE_ADVICE
-from raftkv.storage.log.opening import readable_history, readable_owner
+from raftkv.storage.log.opening import readable_lineage, readable_owner
 
 COPIES_MAX: Final = 3
 """Once this many copies of damaged data have been set aside, --rejoin assumes that the disk is failing and gives up."""
@@ -65,11 +65,11 @@ async def give_up_data(config: NodeConfig, environment: Environment, fault: str)
         )
     if (owner := readable_owner(directory / "log")) is None:
         raise DataKept("the cluster ID in the data directory cannot be read")
-    history = History()
+    lineage = Lineage()
     with contextlib.suppress(StateDamaged):
-        history = History.decode(readable_history(directory / "log"))
+        lineage = Lineage.decode(readable_lineage(directory / "log"))
     listeners.check(config.listen_peer, "listen_peer")
-    own = DamagedMember(*owner, config.name, history.id)
+    own = DamagedMember(*owner, config.name, lineage.id)
     facts = await confirm(config, environment, own, read_peers(directory))
     try:
         set_aside.mark(directory, {**facts, "fault": fault})
@@ -135,7 +135,7 @@ async def confirm(
     members = join_result(config, own.cluster_id, own.node_id, listed.members).members
     return {
         "cause": set_aside.DAMAGE,
-        "history_checked": any(map(own.can_compare_history, answers)),
+        "history_checked": any(map(own.can_compare_lineage, answers)),
         "cluster": f"{own.cluster_id:x}",
         "node": f"{own.node_id:x}",
         "members": {f"{node:x}": member for node, member in members.items()},

@@ -23,14 +23,14 @@ from raftkv.common.node_files import DATABASE, LOG_COPY, RECOVERY_COPIES
 from raftkv.common.own_files import remove_folder
 from raftkv.raft.types import ConfState, EntryKind
 from raftkv.replica import recovery
-from raftkv.replica.admission.history import History
+from raftkv.replica.admission.lineage import Lineage
 from raftkv.server.peers.codec import conf_from_wire
 from raftkv.state.backups.restoring import replay, summarize
 from raftkv.state.integrity.mending import Mended, mend
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import StateDamaged
 from raftkv.state.writing import unfinished
-from raftkv.storage import store_identity
+from raftkv.storage import identity_file
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
 from raftkv.storage.etcd.etcd_dir import refuse_etcd_dir
 from raftkv.storage.log.opening import FIRST_STATE_NAME, watermark_path
@@ -128,8 +128,8 @@ class _OpenedSurvivor:
         return recovery.SurvivorFacts(
             cluster=self.log.identity.cluster_id,
             node=self.log.identity.node_id,
-            history=History.decode(self.log.history).id if self.log.history else 0,
-            store=store_identity.original_id(path, watermark_path(path / "log"), self.log.batch_at_open),
+            lineage=Lineage.decode(self.log.lineage).id if self.log.lineage else 0,
+            directory=identity_file.original_id(path, watermark_path(path / "log"), self.log.batch_at_open),
             last_term=self.position.last_term,
             last_index=self.position.last_index,
             is_damaged=bool(self.damage),

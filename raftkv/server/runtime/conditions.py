@@ -30,7 +30,7 @@ The value is above `history_compactor.NEAR_QUOTA`, the fraction at which a healt
 """
 CERTIFICATES_LISTED_MAX: Final = 5
 """The most client certificates, or addresses of refused clients, that each kind of condition lists."""
-_HISTORY_UNCHECKED: Final = "; that data may come from another bootstrap, restore or recovery, so keep it if in doubt"
+_LINEAGE_UNCHECKED: Final = "; that data may come from another bootstrap, restore or recovery, so keep it if in doubt"
 
 
 class NodeConditions:
@@ -88,7 +88,7 @@ class NodeConditions:
         if damage := self._node.machine.soundness.damage:
             yield ActiveCondition("replica_damaged", damage)
         for path, facts in self._storage.damaged_copies().items():
-            unchecked = "" if facts.get("history_checked") else _HISTORY_UNCHECKED
+            unchecked = "" if facts.get("history_checked") else _LINEAGE_UNCHECKED
             yield ActiveCondition("rejoined_after_damage", f"the old data is in {path.name}{unchecked}")
         if self._node.scrub.is_overdue:
             yield ActiveCondition("scrub_overdue")

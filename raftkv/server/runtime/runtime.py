@@ -207,7 +207,7 @@ class Runtime:
     def on_messages(self, caller: PeerCaller, messages: list[PeerMessage]) -> None:
         """Handle a batch of messages from a peer."""
         sender = caller.node
-        store = caller.greeting.store
+        directory = caller.greeting.directory
         if not self._admission_check.trusts(caller):
             messages = [message for message in messages if self._admission_check.screen(caller, message)]
         if self._ticker.skipped_ticks:
@@ -229,7 +229,7 @@ class Runtime:
             elif isinstance(message, (TraceRequest, TraceReply)):
                 self._tracer.receive(sender, message)
             else:
-                receive(sender, message, store)
+                receive(sender, message, directory)
         self._turn_scheduler.schedule()
 
     def on_gone(self, peer: NodeId) -> None:
@@ -305,8 +305,8 @@ class Runtime:
         If a synchronous write would be faster, return False instead. The driver then calls `write`.
         """
         if self._raft.role is Role.LEADER:
-            if not self._admission_check.history.id:
-                self._admission_check.begin_history()
+            if not self._admission_check.lineage.id:
+                self._admission_check.begin_lineage()
             self._commit_notices.appended()
             if self._tracer.timings:
                 self._tracer.proposed(persist.entries)

@@ -17,15 +17,15 @@ from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.methods import MethodServer
 from raftkv.server.auth.access import Access
 from raftkv.server.auth.passwords import Passwords
-from raftkv.server.health.verdict import Verdict
+from raftkv.server.health.verdict import HealthVerdict
 from raftkv.server.node_api import NodeApi
-from raftkv.server.services.admission import Admission
 from raftkv.server.services.auth import AuthService
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.cluster import ClusterService
 from raftkv.server.services.election import ElectionService
 from raftkv.server.services.kv import KVService
 from raftkv.server.services.lease import LeaseService
+from raftkv.server.services.load_limits import LoadLimits
 from raftkv.server.services.lock import LockService
 from raftkv.server.services.lock_queue import LockQueue
 from raftkv.server.services.maintenance import MaintenanceService
@@ -56,9 +56,9 @@ class Services:
     """
 
     def __init__(self, server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> None:
-        admission = Admission(node.config, node.environment)
-        self.inflight_reads = admission.inflight_reads
-        self.inflight = admission.inflight
+        load_limits = LoadLimits(node.config, node.environment)
+        self.inflight_reads = load_limits.inflight_reads
+        self.inflight = load_limits.inflight
         """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
         config = node.config
         self.buffers = server.buffers = Buffers(
@@ -83,7 +83,7 @@ class Services:
         self._passwords = Passwords(node.config.bcrypt_cost, node.environment)
         node.on_applied = self._on_applied
         node.on_verdict = self._on_verdict
-        registry = MethodRegistry(node, access, admission)
+        registry = MethodRegistry(node, access, load_limits)
         self._streams = registry.streams
         self.counts: dict[str, MethodCounts] = registry.counts
         """Call statistics for each method, keyed by "raftkv.v1.Service/Method"."""
@@ -96,12 +96,12 @@ class Services:
         election = ElectionService(node, access, self._lock_queue)
         self.observers = election.observers
         """Counts open Observe streams, separately from `inflight`."""
-        self.watch_service = WatchService(node, access, self.watches, admission)
+        self.watch_service = WatchService(node, access, self.watches, load_limits)
         cluster = ClusterService(node, access)
         all_services: tuple[Service, ...] = (
             kv.service(),
             lease.service(),
-            SessionService(node, access, kv, lease, self._background_reads, quota, admission, self.counts).service(),
+            SessionService(node, access, kv, lease, self._background_reads, quota, load_limits, self.counts).service(),
             cluster.service(),
             MaintenanceService(node, access, self._background_reads).service(),
             self.watch_service.service(),
@@ -135,7 +135,7 @@ class Services:
         self.watches.deliver_changes()
         self.watch_service.on_applied()
 
-    def _on_verdict(self, verdict: Verdict) -> None:
+    def _on_verdict(self, verdict: HealthVerdict) -> None:
         self._streams.enforce(verdict)
         if verdict.out_of_service:
             self._lock_queue.end_waiting(verdict.out_of_service)

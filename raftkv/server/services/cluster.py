@@ -81,7 +81,7 @@ class ClusterService:
             self._node.verdict.check(Needs.LOG)
             # Wait until this node has applied everything that is committed.
             await self._node.read_barrier(deadline_of(context))
-        response = MemberListResponse(members=members_to_wire(self._node), history=self._node.history_id)
+        response = MemberListResponse(members=members_to_wire(self._node), history=self._node.lineage_id)
         # As in etcd, this header has no revision.
         fill_header(self._node, response.header)
         return response.SerializeToString()

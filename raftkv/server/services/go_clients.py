@@ -23,7 +23,7 @@ from raftkv.rpc.methods import Context
 from raftkv.rpc.trailers import REASON_TRAILER
 from raftkv.server.errors import OutOfService
 from raftkv.server.grpc_errors import ErrorStatus
-from raftkv.server.health.verdict import BEHIND, Verdict
+from raftkv.server.health.verdict import BEHIND, HealthVerdict
 from raftkv.server.node_api import NodeApi
 
 NOT_SENT: Final = "there is no connection available"
@@ -82,7 +82,7 @@ def needs_leader(method: str, request: bytes) -> bool:
     return method not in _LOCAL
 
 
-def stream_would_stall(method: str, verdict: Verdict) -> bool:
+def stream_would_stall(method: str, verdict: HealthVerdict) -> bool:
     """Return whether a new stream should be rejected, because this node is a follower that makes no progress.
 
     LeaseKeepAlive is still accepted if the node is merely behind in the log. Renewals need no log entries, and the

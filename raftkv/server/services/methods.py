@@ -1,7 +1,7 @@
 """The layer between gRPC and the methods of the services.
 
 A unary method maps the bytes of a request to the bytes of the response. For streaming methods, see `ServiceMethod`.
-This layer counts each call, limits in-flight requests and request rates (`Admission`), and checks the caller's login
+This layer counts each call, limits in-flight requests and request rates (`LoadLimits`), and checks the caller's login
 (`Access`). During a leader outage, it rejects calls that require a leader, and while the node is out of service, all
 calls that serve data. It also converts exceptions to a gRPC status (see `grpc_errors`).
 
@@ -34,8 +34,8 @@ from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.measures import Histogram
 from raftkv.server.observe.tracing import RequestTrace, current_trace
 from raftkv.server.services import go_clients
-from raftkv.server.services.admission import Admission, RateLimiter, build_rejection
 from raftkv.server.services.budgets import CALL_COST
+from raftkv.server.services.load_limits import LoadLimits, RateLimiter, build_rejection
 from raftkv.server.services.streams import Stream, Streams
 from raftkv.state.results import Refused
 from raftkv.state.store import StateDamaged
@@ -160,10 +160,10 @@ class Service:
 class MethodRegistry:
     """Registers the services of one node with its gRPC server."""
 
-    def __init__(self, node: NodeApi, access: Access, admission: Admission) -> None:
+    def __init__(self, node: NodeApi, access: Access, load_limits: LoadLimits) -> None:
         self._node = node
         self._access = access
-        self._admission = admission
+        self._load_limits = load_limits
         self._go_aways = go_clients.GoAways(node)
         # `Streams` interrupts open streams at shutdown or when the leader is lost.
         self.streams = Streams(node)
@@ -220,7 +220,7 @@ class MethodRegistry:
         inflight = self._inflight_limit_for(method)
         rate_limiter = self._rate_limiter_for(method)
         # A budget limits how much work may start in one event-loop iteration. Each call takes CALL_COST from it.
-        budget = self._admission.write_budget if method.mutates else self._admission.read_budget
+        budget = self._load_limits.write_budget if method.mutates else self._load_limits.read_budget
         uses_budget = method.inflight_limited or method.waits_for_others
         durations = node.measures.requests[REQUEST_TYPES[method.name]] if method.name in REQUEST_TYPES else None
 
@@ -372,10 +372,10 @@ class MethodRegistry:
     def _inflight_limit_for(self, method: ServiceMethod) -> Inflight:
         if not method.inflight_limited:
             return unlimited_inflight()
-        return self._admission.inflight if method.mutates else self._admission.inflight_reads
+        return self._load_limits.inflight if method.mutates else self._load_limits.inflight_reads
 
     def _rate_limiter_for(self, method: ServiceMethod) -> RateLimiter | None:
-        return self._admission.rate_limiter if method.login is RequiredLogin.ANY_USER else None
+        return self._load_limits.rate_limiter if method.login is RequiredLogin.ANY_USER else None
 
     async def _check_verdict(self, method: ServiceMethod, request: bytes, context: Context) -> None:
         """Raise `OutOfService` if this node is too unhealthy for the unary call, so that the client

@@ -28,10 +28,10 @@ from raftkv.server.errors import InvalidField, NoSpace
 from raftkv.server.load.limits import Inflight, unlimited_inflight
 from raftkv.server.load.pools import UNKNOWN_OUTCOME_S, ReplicatedPool
 from raftkv.server.node_api import NodeApi
-from raftkv.server.services.admission import Admission
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.kv import KVService
 from raftkv.server.services.lease import LeaseService
+from raftkv.server.services.load_limits import LoadLimits
 from raftkv.server.services.methods import REQUEST_TYPES, MethodCounts, Service, ServiceMethod, Stream
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session_stream import Read, RequestHandler, Route, SessionStreamHandler, StreamRequest
@@ -60,7 +60,7 @@ class SessionService:
         lease: LeaseService,
         reads: BackgroundReads,
         quota: StorageQuota,
-        admission: Admission,
+        load_limits: LoadLimits,
         counts: dict[str, MethodCounts],
     ) -> None:
         """
@@ -77,7 +77,7 @@ class SessionService:
         self._lease = lease
         self._reads = reads
         self._quota = quota
-        self._admission = admission
+        self._load_limits = load_limits
         self._counts = counts
         self._pool = ReplicatedPool("sessions_max", SESSIONS_MAX, lambda: node.machine.sessions, node.clock)
         for name in ("Open", "Close"):
@@ -91,9 +91,9 @@ class SessionService:
         The routes are built lazily, after all services have registered their counters.
         """
         # The in-flight limits for writes and for reads. Keepalives are exempt from all limits.
-        writes = self._admission.inflight
-        reads = self._admission.inflight_reads
-        rate_limiter = self._admission.rate_limiter
+        writes = self._load_limits.inflight
+        reads = self._load_limits.inflight_reads
+        rate_limiter = self._load_limits.rate_limiter
 
         def route(name: str, handler: RequestHandler, inflight: Inflight | None) -> Route:
             counts = self._counts[f"raftkv.v1.{name}"]
@@ -126,7 +126,7 @@ class SessionService:
 
     async def stream(self, stream: Stream) -> None:
         """Serve the stream of one client until the stream closes."""
-        handler = SessionStreamHandler(self._node, self._access, self._reads, self._admission, stream, self._routes)
+        handler = SessionStreamHandler(self._node, self._access, self._reads, self._load_limits, stream, self._routes)
         await handler.run_to_end()
 
     # Request handlers. `payload` is the serialized request, such as a PutRequest. `message` is the envelope in which

@@ -34,7 +34,7 @@ import grpc
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.common.unreadable import Unreadable
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.rpc.buffers import Payload, Pieces
 from raftkv.rpc.call import FREE_STREAM_BYTES
 from raftkv.server.auth.access import Access
@@ -53,9 +53,9 @@ from raftkv.server.logs.security import DENIALS
 from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.measures import Durations
 from raftkv.server.observe.tracing import RequestTrace
-from raftkv.server.services.admission import Admission, RateLimiter, build_rejection, to_session_error
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.budgets import MESSAGE_COST
+from raftkv.server.services.load_limits import LoadLimits, RateLimiter, build_rejection, to_session_error
 from raftkv.server.services.methods import DEADLINE_MARGIN_S, MethodCounts, Stream
 from raftkv.state.responses import field_header
 from raftkv.state.results import LazyResponse, Result
@@ -208,7 +208,7 @@ class SessionStreamHandler:
         node: NodeApi,
         access: Access,
         reads: BackgroundReads,
-        admission: Admission,
+        load_limits: LoadLimits,
         stream: Stream,
         routes: Mapping[int, Route],
     ) -> None:
@@ -219,7 +219,7 @@ class SessionStreamHandler:
         self.caller = access.caller(stream.context)
         # `BackgroundReads` reads keys from this node's state, in a thread if necessary.
         self._reads = reads
-        self._admission = admission
+        self._load_limits = load_limits
         self._stream = stream
         self.routes = routes
         self.clock = node.clock
@@ -307,7 +307,7 @@ class SessionStreamHandler:
                 or self._pending_bytes + len(raw) > BYTES_MAX
             ):
                 return False
-            if not self._admission.intake_budget.try_charge(count + MESSAGE_COST):
+            if not self._load_limits.intake_budget.try_charge(count + MESSAGE_COST):
                 return False
             has_budget = count > 0 and self._take_budget(requests[0], count)
             for message in requests:
@@ -329,7 +329,7 @@ class SessionStreamHandler:
         for position, message in enumerate(batch.requests):
             if position % REQUESTS_PER_BUDGET_CHECK == 0:
                 count = min(len(batch.requests) - position, REQUESTS_PER_BUDGET_CHECK)
-                await self._admission.intake_budget.wait(count + MESSAGE_COST)
+                await self._load_limits.intake_budget.wait(count + MESSAGE_COST)
                 has_budget = self._take_budget(message, count)
             while self._pending_count >= REQUESTS_MAX or self._pending_bytes >= BYTES_MAX:
                 self._capacity_freed.clear()
@@ -367,9 +367,9 @@ class SessionStreamHandler:
                 else:
                     self._start(request, message, message.payload)
 
-    def _budget_of(self, first: pb.SessionRequest) -> Budget:
+    def _budget_of(self, first: pb.SessionRequest) -> IterationBudget:
         """Return the write or read budget for a batch. For speed, only the batch's first request is examined."""
-        return self._admission.write_budget if first.method in MUTATIONS else self._admission.read_budget
+        return self._load_limits.write_budget if first.method in MUTATIONS else self._load_limits.read_budget
 
     def _admit(self, message: pb.SessionRequest, has_budget: bool) -> None:
         """Admit or reject a request. An admitted request starts now if `has_budget` is true, and is deferred otherwise.
@@ -621,7 +621,7 @@ class SessionStreamHandler:
         reads is reached.
         """
         writes = request.route.inflight
-        reads = self._admission.inflight_reads
+        reads = self._load_limits.inflight_reads
         writes.leave(request.size)
         try:
             reads.enter(request.size)

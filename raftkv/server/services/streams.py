@@ -21,7 +21,7 @@ from raftkv.common import time_limits
 from raftkv.rpc.buffers import Payload
 from raftkv.rpc.methods import Context
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
-from raftkv.server.health.verdict import BEHIND, DISK_STALLED, Needs, Verdict
+from raftkv.server.health.verdict import BEHIND, DISK_STALLED, HealthVerdict, Needs
 from raftkv.server.node_api import NodeApi
 
 CHECKS_WITHOUT_LEADER_MAX = 3
@@ -147,11 +147,11 @@ class Streams:
         self._open: dict[Interrupt, tuple[Needs, bool]] = {}
         # The interrupts of the streams that were opened with `ends_after_stall`.
         self._interrupt_after_stall: dict[Interrupt, None] = {}
-        # This timer exists while the node makes no progress (`Verdict.stuck`), and fires after `STALL_S_MAX`.
+        # This timer exists while the node makes no progress (`HealthVerdict.stuck`), and fires after `STALL_S_MAX`.
         self._stall_timer: asyncio.TimerHandle | None = None
         # True if `_stall_timer` has fired, which means that the node has made no progress for `STALL_S_MAX`.
         self._is_stall_long = False
-        # True if the disk has stalled at some time since the node stopped making progress (`Verdict.stuck`).
+        # True if the disk has stalled at some time since the node stopped making progress (`HealthVerdict.stuck`).
         self._has_disk_stalled = False
         # The number of consecutive checks that have found no leader.
         self._checks_without_leader = 0
@@ -209,7 +209,7 @@ class Streams:
             self._interrupt_after_stall.pop(interrupt, None)
             del self._open[interrupt]
 
-    def enforce(self, verdict: Verdict) -> None:
+    def enforce(self, verdict: HealthVerdict) -> None:
         """Interrupt the streams that the node may no longer serve, given its new health status `verdict`.
 
         Also start or cancel the timer that ends further streams once the node has made no progress for `STALL_S_MAX`.

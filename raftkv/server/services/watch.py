@@ -23,8 +23,8 @@ from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.load.limits import request_limits
 from raftkv.server.load.pools import CallPool
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.services.admission import Admission
 from raftkv.server.services.budgets import CALL_COST
+from raftkv.server.services.load_limits import LoadLimits
 from raftkv.server.services.methods import Service, ServiceMethod, Stream, requires_leader
 from raftkv.server.services.watch_writer import WatchWriter, WriterQueue
 from raftkv.server.settings.config import MIB
@@ -63,9 +63,8 @@ KEYS_TOO_LARGE = f"raftkv: the keys watched on this node have reached the limit 
 class WatchService:
     """Serves raftkv.v1.Watch, which has the same method as etcdserverpb.Watch."""
 
-    def __init__(self, node: NodeApi, access: Access, hub: WatchHub, admission: Admission) -> None:
-        # `Admission` holds the node's limits on client load.
-        self._admission = admission
+    def __init__(self, node: NodeApi, access: Access, hub: WatchHub, load_limits: LoadLimits) -> None:
+        self._load_limits = load_limits
         self._node = node
         self._access = access  # authentication and permissions
         self._hub = hub
@@ -126,8 +125,8 @@ class WatchService:
         """Serve one stream until it is cancelled or fails. Its watches stay active after the client half-closes it."""
         caller = await self._access.authorize(stream.context, RequiredLogin.NONE, deadline=None)
         with self.streams.hold(caller.rate_limit_key):
-            if not self._node.history_id and not self._node.leader and requires_leader(stream.context):
-                # A new or restored node learns its lineage (`history_id`) from the first leader, so wait for that
+            if not self._node.lineage_id and not self._node.leader and requires_leader(stream.context):
+                # A new or restored node learns its lineage (`lineage_id`) from the first leader, so wait for that
                 # leader.
                 await self._node.read_barrier(None)
             await self._serve(stream, caller)
@@ -139,7 +138,7 @@ class WatchService:
         return self._node.config.watch_progress_notify_interval * self._node.environment.random.uniform(1.0, 1.1)
 
     async def _serve(self, stream: Stream, caller: Caller) -> None:
-        rate_limiter = self._admission.rate_limiter
+        rate_limiter = self._load_limits.rate_limiter
         buffer = StreamBuffer(self._hub, self._writers.call_soon, self._encode_header, STREAM_BYTES_MAX)
         buffer.on_overfull = stream.context.set_queued_bytes
         buffer.response_cost = stream.context.response_cost
@@ -150,7 +149,7 @@ class WatchService:
             self._progress_delay_s,
             self.watches,
             caller.rate_limit_key,
-            self._node.history_id,
+            self._node.lineage_id,
         )
         self._open[watches] = None
         try:
@@ -170,11 +169,11 @@ class WatchService:
     async def _handle_requests(self, stream: Stream, caller: Caller, watches: _Watches, buffer: StreamBuffer) -> None:
         on_denied = partial(self._access.report_denial, caller, stream.context, "Watch")
         while (raw := await stream.read()) is not None:
-            if rate_limiter := self._admission.rate_limiter:
+            if rate_limiter := self._load_limits.rate_limiter:
                 await rate_limiter.charge_and_throttle(caller, len(raw), requests=1)
             # The node handles only a limited number of watch requests per event-loop iteration.
             # Each request uses up `CALL_COST` units of that budget.
-            await self._admission.watch_budget.wait(CALL_COST)
+            await self._load_limits.watch_budget.wait(CALL_COST)
             await watches.authorize_and_handle(caller, WatchRequest.FromString(raw), on_denied)
             await buffer.wait_for_capacity()
         # The client has half-closed the stream. Keep serving its watches until the call ends.
@@ -218,7 +217,7 @@ class _Watches:
         progress_delay_s: Callable[[], float] = lambda: 600.0,
         pool: CallPool | None = None,
         holder: Hashable = "",
-        history_id: int = 0,
+        lineage_id: int = 0,
     ) -> None:
         """
         Args:
@@ -228,7 +227,7 @@ class _Watches:
         """
         self._pool = pool or CallPool("watches", WATCHES_MAX, KEY_BYTES_MAX)
         self._holder = holder
-        self._history_id = history_id
+        self._lineage_id = lineage_id
         self._limits = limits
         self._progress_delay_s = progress_delay_s
         self._hub = hub
@@ -319,7 +318,7 @@ class _Watches:
             self._refuse(reason)
             return
         watch_id = request.watch_id or self._allocate_id()
-        self._buffer.respond(revision, watch_id=watch_id, created=True, history=self._history_id)
+        self._buffer.respond(revision, watch_id=watch_id, created=True, history=self._lineage_id)
         filters = request.filters
         # `stop` is the exclusive end, or None for no end.
         key, stop = key_interval(request.key or b"\0", request.range_end)

@@ -16,7 +16,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import Append, AppendReply, PreVoteReply, VoteReply
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import UNKNOWN_STORE, Entry, EntryKind, HardState, NodeId, Role
+from raftkv.raft.types import UNKNOWN_DIRECTORY, Entry, EntryKind, HardState, NodeId, Role
 from raftkv.replica.effects import PeerMessage, Persist
 from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.cluster import SimCluster
@@ -67,9 +67,9 @@ class RaftStage(Stage):
         # The last result of `_election_timer`, by node name.
         self._timers: dict[str, tuple[float, float]] = {}
         for node, terms in zip(self.nodes.values(), logs, strict=True):
-            # `store` is the id of the node's disk. Remove the id. Otherwise the leader would record it in an extra
+            # `directory` is the id of the node's disk. Remove the id. Otherwise the leader would record it in an extra
             # entry, and the logs would not match the Raft paper's figures.
-            node.store = UNKNOWN_STORE
+            node.directory = UNKNOWN_DIRECTORY
             entries = [Entry(index, entry_term, EntryKind.NORMAL, b"") for index, entry_term in enumerate(terms, 1)]
             # `visible` is the log as readers see it, and `durable` is its synced part.
             for log in (node.disk.visible, node.disk.durable):
@@ -218,7 +218,9 @@ class _StageCluster(SimCluster):
             style = "refusal"
         elif isinstance(message, Append) and message.entries:
             label = f"#{message.entries[-1].index}"
-        self._stage.send(link, message, style, label, lambda: self.on_message(node.id, receiver, message, node.store))
+        self._stage.send(
+            link, message, style, label, lambda: self.on_message(node.id, receiver, message, node.directory)
+        )
 
     def before_persist(self, node: SimNode, persist: Persist) -> None:
         super().before_persist(node, persist)

@@ -9,7 +9,7 @@ from raftkv.state.layout.state_format import StateFormat
 from raftkv.state.records.alarms import Alarms
 from raftkv.state.records.auth import AuthState
 from raftkv.state.records.leases import Leases
-from raftkv.state.records.members import Members
+from raftkv.state.records.members import MemberRecords
 from raftkv.state.records.prefix_quotas import PrefixQuotas
 from raftkv.state.records.sessions import Sessions
 from raftkv.state.responses import ResponseBuilder
@@ -22,7 +22,7 @@ Outcome = Result | RefusalCode | None
 
 
 @dataclass(slots=True, kw_only=True)
-class Position:
+class BatchPosition:
     """How far a batch has advanced the state. `StateMachine` has an attribute for each field, and describes it there.
 
     The state machine adopts the position when the batch ends, so readers do not see it while the batch is paused.
@@ -53,12 +53,12 @@ class Batch:
     """A batch of log entries that is being applied, with all parts of the state that its commands can change."""
 
     overlay: Overlay
-    position: Position
+    position: BatchPosition
     result_memory: ResultMemory
     alarms: Alarms
     auth: AuthState
     leases: Leases
-    members: Members
+    members: MemberRecords
     quotas: PrefixQuotas
     sessions: Sessions
     state_format: StateFormat

@@ -9,7 +9,7 @@ from raftkv.state.store import ReadableStore
 from raftkv.state.writing.overlay import Overlay
 
 
-class Members:
+class MemberRecords:
     """The attributes of all members, as one replica knows them. A `payload` is a serialized `MemberAttributes`."""
 
     def __init__(self, store: ReadableStore) -> None:

@@ -3,7 +3,7 @@
     key                       value
     "i"                       identity: format version, cluster id, node id, creation time, name
     "b"                       boot count: how many times this log has been opened
-    "h"                       the lineage that the entries belong to (`raftkv.replica.admission.history`); optional
+    "h"                       the lineage that the entries belong to (`raftkv.replica.admission.lineage`); optional
     "t"                       a `TermStart` for each of the latest terms that begin in the compacted prefix; optional
     "m"                       the compacted prefix: index and term of its last entry, and the conf state after it
     "s"                       name of the directory with the state machine's current database
@@ -36,7 +36,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from raftkv.common.safe_messages import SafeToLog
-from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta, StoreRecord, TermStart
+from raftkv.raft.types import ConfState, DirectoryRecord, Entry, EntryKind, NodeId, SnapshotMeta, TermStart
 from raftkv.raft.values import value_class
 from raftkv.storage.checksum import crc32c
 
@@ -55,7 +55,7 @@ KEY_BOOT_COUNT = b"b"
 # This key holds the `SnapshotMeta` of the compacted prefix.
 KEY_SNAPSHOT_META = b"m"
 KEY_STATE_NAME = b"s"
-KEY_HISTORY = b"h"
+KEY_LINEAGE = b"h"
 KEY_TERM_STARTS = b"t"
 KEY_ENTRY = b"x"
 KEY_ENTRY_END = b"y"  # after every entry's key
@@ -86,10 +86,11 @@ _IDENTITY = struct.Struct(">IQQQ")
 _TAIL = struct.Struct(">QQQQQQ")  # the fields of `Tail`
 # The index, the term and `auto_leave`, and then the lengths of `voters`, `outgoing`, `learners` and `learners_next`.
 _META = struct.Struct(">QQ?HHHH")
-# Only format 3 has this part. It holds the lengths of `joining`, `stores` and `founders`, and then `copies_needed`.
+# Only format 3 has this part. It holds the lengths of `joining`, `directories` and `founders`, and then
+# `copies_needed`.
 _META_EXTENSION = struct.Struct(">HHHH")
-# An item of `stores`: the voter, the id of its data directory, and its last log index when the item was recorded.
-_STORE_RECORD = struct.Struct(">QQQ")
+# An item of `directories`: the voter, the id of its data directory, and its last log index when the item was recorded.
+_DIRECTORY_RECORD = struct.Struct(">QQQ")
 
 
 class BadRecord(ValueError, SafeToLog):
@@ -205,7 +206,7 @@ def decode_tail(key: bytes, value: bytes) -> Tail:
 
 def format_for(conf: ConfState) -> int:
     """Return the oldest format version that can represent `conf`."""
-    uses_new_fields = conf.joining or conf.stores or conf.founders or conf.copies_needed
+    uses_new_fields = conf.joining or conf.directories or conf.founders or conf.copies_needed
     return FORMAT_VERSION if uses_new_fields else PREVIOUS_FORMAT_VERSION
 
 
@@ -224,9 +225,9 @@ def pack_meta(meta: SnapshotMeta) -> bytes:
     header = _META.pack(meta.index, meta.term, conf.auto_leave, *map(len, groups))
     packed = header + b"".join(_U64.pack(node) for group in groups for node in group)
     if format_for(conf) > PREVIOUS_FORMAT_VERSION:
-        packed += _META_EXTENSION.pack(len(conf.joining), len(conf.stores), len(conf.founders), conf.copies_needed)
+        packed += _META_EXTENSION.pack(len(conf.joining), len(conf.directories), len(conf.founders), conf.copies_needed)
         packed += b"".join(_U64.pack(node) for node in (*conf.joining, *conf.founders))
-        packed += b"".join(_STORE_RECORD.pack(*record) for record in conf.stores)
+        packed += b"".join(_DIRECTORY_RECORD.pack(*record) for record in conf.directories)
     return packed
 
 
@@ -258,16 +259,18 @@ def _unpack_extension(conf: ConfState, body: bytes) -> ConfState:
     """Return `conf` with the fields that were added in format 3, decoded from `body`."""
     if len(body) < _META_EXTENSION.size:
         raise BadRecord("the record's length does not match the counts in its header")
-    joining_count, store_count, founder_count, copies_needed = _META_EXTENSION.unpack_from(body)
-    stores_offset = _META_EXTENSION.size + _U64.size * (joining_count + founder_count)
-    if len(body) != stores_offset + _STORE_RECORD.size * store_count:
+    joining_count, directory_count, founder_count, copies_needed = _META_EXTENSION.unpack_from(body)
+    directories_offset = _META_EXTENSION.size + _U64.size * (joining_count + founder_count)
+    if len(body) != directories_offset + _DIRECTORY_RECORD.size * directory_count:
         raise BadRecord("the record's length does not match the counts in its header")
-    joining, founders = _unpack_nodes(body[_META_EXTENSION.size : stores_offset], (joining_count, founder_count))
+    joining, founders = _unpack_nodes(body[_META_EXTENSION.size : directories_offset], (joining_count, founder_count))
     return replace(
         conf,
         joining=joining,
         founders=founders,
-        stores=tuple([StoreRecord(*record) for record in _STORE_RECORD.iter_unpack(body[stores_offset:])]),
+        directories=tuple(
+            [DirectoryRecord(*record) for record in _DIRECTORY_RECORD.iter_unpack(body[directories_offset:])]
+        ),
         copies_needed=copies_needed,
     )
 

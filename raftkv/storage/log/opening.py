@@ -79,7 +79,7 @@ class LoadedLog:
     # The terms of all entries.
     index: LogIndex
     # The encoded lineage of the cluster. It is empty if the log stores none.
-    history: bytes
+    lineage: bytes
     # The index, term and checksum of the first entry of each of the latest terms in the compacted prefix.
     term_starts: list[TermStart]
 
@@ -119,11 +119,11 @@ def readable_owner(path: Path) -> tuple[int, int] | None:
     return None
 
 
-def readable_history(path: Path) -> bytes:
+def readable_lineage(path: Path) -> bytes:
     """Return the encoded cluster lineage from a log that may be damaged, or b"" if it is missing or unreadable."""
     with suppress(StoreUnusable, leveldb.Error, BadRecord, OSError):
-        if value := _read_record(path, keys.KEY_HISTORY):
-            return keys.verify_checksum(keys.KEY_HISTORY, value)
+        if value := _read_record(path, keys.KEY_LINEAGE):
+            return keys.verify_checksum(keys.KEY_LINEAGE, value)
     return b""
 
 
@@ -388,7 +388,7 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
             f"the last write ended at index {tail.last_index}, term {tail.last_term}, commit {tail.commit}",
             DAMAGED_STORE_ADVICE,
         )
-    history = engine.get(keys.KEY_HISTORY)
+    lineage = engine.get(keys.KEY_LINEAGE)
     term_starts = engine.get(keys.KEY_TERM_STARTS)
     return LoadedLog(
         tail,
@@ -396,7 +396,7 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
         boot_count,
         keys.decode_name(state_name),
         log_index,
-        keys.verify_checksum(keys.KEY_HISTORY, history) if history else b"",
+        keys.verify_checksum(keys.KEY_LINEAGE, lineage) if lineage else b"",
         keys.decode_term_starts(term_starts) if term_starts else [],
     )
 

@@ -74,8 +74,8 @@ class LogStore:
         """How many times this log has been opened, including this time. No two runs of the node get the same number."""
         self.repaired = repaired
         """A description of the torn last write that `open` discarded, or None if no repair was needed."""
-        self.history = loaded.history
-        """The encoded cluster lineage that `save_history` has last stored, or b"" if none was ever stored."""
+        self.lineage = loaded.lineage
+        """The encoded cluster lineage that `save_lineage` has last stored, or b"" if none was ever stored."""
         self.term_starts = loaded.term_starts
         """The index, term and checksum of the first entry of each of the latest terms in the compacted prefix."""
         self.batch_at_open = loaded.tail.batch
@@ -226,12 +226,12 @@ class LogStore:
         self._write_batch(batch, self._tail)
         self._meta = meta
 
-    def save_history(self, history: bytes) -> None:
+    def save_lineage(self, lineage: bytes) -> None:
         """Durably store the encoded cluster lineage to which the log's entries belong."""
         batch = self._engine.batch(sync=True)
-        batch.put(keys.KEY_HISTORY, keys.append_checksum(keys.KEY_HISTORY, history))
+        batch.put(keys.KEY_LINEAGE, keys.append_checksum(keys.KEY_LINEAGE, lineage))
         self._write_batch(batch, self._tail)
-        self.history = history
+        self.lineage = lineage
 
     def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         """Durably replace `term_starts` with the term starts that came with a snapshot."""

@@ -9,10 +9,10 @@ from random import Random
 from raftkv.raft.conf_changes import history_from
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.quorum import quorum_size
-from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, EntryKind, NodeId, Store
+from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, DirectoryIdentity, EntryKind, NodeId
 from raftkv.replica import recovery
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.history import History
+from raftkv.replica.admission.lineage import Lineage
 from raftkv.sim.history import InvariantViolation, OperationKind, SimOperation
 from raftkv.state.backups.restoring import convert_for_new_cluster, read_state_header, replay
 from raftkv.state.commands import BUMP_MIN
@@ -76,7 +76,7 @@ class Operator:
         for node in self.machines if random.random() < 0.3 else nodes:
             world.stop(node)
         for node in nodes:
-            world.lose_store(node)
+            world.lose_directory(node)
             swap(node)
             world.add_to_trace(f"{node.id} has the log {node.durable.first_index()}..{node.durable.last_index()}")
         if random.random() < 0.8:
@@ -101,9 +101,9 @@ class Operator:
         node = self._random.choice(running)
         self.write(node)
         if self._random.random() < 0.1 and node.admission_check.standing.serves and node.machine.applied_index:
-            self._backups.append(node.directory().image.state)
+            self._backups.append(node.copy_directory().image.state)
         if self._random.random() < 0.1:
-            self._copies.append({node.id: node.directory() for node in self.machines})
+            self._copies.append({node.id: node.copy_directory() for node in self.machines})
         for node in running:
             if (
                 node.rejoins or node.asks_readmission
@@ -158,7 +158,7 @@ class Operator:
         for node in self.machines:
             world.stop(node)
         for node in founders:
-            world.lose_store(node)
+            world.lose_directory(node)
             if backup is None:
                 node.empty_directory()
             else:
@@ -172,7 +172,7 @@ class Operator:
 
     def _put_restored(self, node: OperatedNode, state: MemoryStore) -> None:
         node.put_directory(restored(state, node.initial_conf, node.initial_cluster_id))
-        node.store = Store(node.store.id)
+        node.directory = DirectoryIdentity(node.directory.id)
 
     def put_back_copies(self) -> None:
         """Some directories are replaced by copies, which the nodes notice."""
@@ -201,7 +201,7 @@ class Operator:
             return
         voters = [world.nodes[voter] for voter in leader.raft.conf.voters]
         victim, *absent = self._random.sample(voters, len(voters) // 2 + 1)
-        directory = victim.directory()
+        directory = victim.copy_directory()
         for node in absent:
             world.stop(node)
         if not leader.up:  # the rollback also undoes an election, whose term can then be used again
@@ -228,7 +228,7 @@ class Operator:
         world = self._world
         for node in sources:
             world.stop(node)
-        directories = [node.directory() for node in sources]
+        directories = [node.copy_directory() for node in sources]
         facts = [_survivor_facts(node.id, directory) for node, directory in zip(sources, directories, strict=True)]
         best = directories[recovery.furthest(facts)]
         log, state = best.image.log, best.image.state
@@ -267,7 +267,7 @@ class Operator:
             return
         node = world.nodes[self._random.choice(leader.raft.conf.voters)]
         world.stop(node)
-        directory = node.directory()
+        directory = node.copy_directory()
         if directory.image.state.get(STATE_KEY) is not None:
             header = read_state_header(directory.image.state)
             directory.image.state.write([(STATE_KEY, header._replace(rolling_hash=1).encode())], ())
@@ -316,8 +316,8 @@ def _survivor_facts(node: NodeId, directory: Directory) -> recovery.SurvivorFact
     return recovery.SurvivorFacts(
         cluster=directory.cluster_id,
         node=node,
-        history=History.decode(log.history).id if log.history else 0,
-        store=directory.image.store.id,
+        lineage=Lineage.decode(log.lineage).id if log.lineage else 0,
+        directory=directory.image.identity.id,
         last_term=log.term(log.last_index()),
         last_index=log.last_index(),
     )

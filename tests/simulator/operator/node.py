@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store, TermStart
+from raftkv.raft.types import ConfState, DirectoryIdentity, Index, NodeId, Role, SnapshotMeta, TermStart
 from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting
-from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
+from raftkv.replica.admission.lineage import LEGACY_ID, Lineage, lineage_at_start
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.comparison import Finding
 from raftkv.replica.corruption_check import CheckMessage, CorruptionCheck, Sentence, StateHashVerdict
@@ -43,7 +43,7 @@ class Directory:
     image: DiskImage
     cluster_id: int
     lineage: int
-    """The true history of its entries; 0 if it has none beyond `base`."""
+    """The true lineage of its entries; 0 if it has none beyond `base`."""
     base: Index
 
 
@@ -65,11 +65,11 @@ class OperatedNode(SimNode):
         self.admission_check: AdmissionCheck
         self.comparison: CorruptionCheck
 
-    def directory(self) -> Directory:
+    def copy_directory(self) -> Directory:
         """Return a copy of what would survive a power cut now."""
         state = self._received_states.get(self.durable.state_name, self._state.store)
         return Directory(
-            DiskImage(self.store, self.durable.copy(), state.copy()), self.cluster_id, self.lineage, self.base
+            DiskImage(self.directory, self.durable.copy(), state.copy()), self.cluster_id, self.lineage, self.base
         )
 
     def put_directory(self, directory: Directory, *, keeps_id: bool = False) -> None:
@@ -77,25 +77,25 @@ class OperatedNode(SimNode):
         self.replace_disk(directory.image)
         self._last_state_number += 1000  # the names of the copy's states must not be used again
         if keeps_id:
-            self.store = directory.image.store
+            self.directory = directory.image.identity
         self.cluster_id, self.lineage, self.base = directory.cluster_id, directory.lineage, directory.base
 
     def empty_directory(self, joins: tuple[NodeId, int] | None = None) -> None:
         """Empty the data directory of a stopped node. It then joins a (member, cluster id), or follows its settings."""
         self.known_peers, self.cluster_id = ((joins[0],), joins[1]) if joins else ((), self.initial_cluster_id)
-        image = DiskImage(Store(), SimLog(NO_MEMBERS if joins else self.initial_conf), MemoryStore())
+        image = DiskImage(DirectoryIdentity(), SimLog(NO_MEMBERS if joins else self.initial_conf), MemoryStore())
         self.put_directory(Directory(image, self.cluster_id, lineage=0, base=0))
-        self.store = Store(self.store.id)
+        self.directory = DirectoryIdentity(self.directory.id)
 
     def start(self) -> None:
         super().start()
         log = self.disk.visible
-        history = history_at_start(log.history, log, self.machine.rolling_hash)
-        if log.last_index() <= max(self.base, history.base):  # a backup's state may have come as a snapshot
+        lineage = lineage_at_start(log.lineage, log, self.machine.rolling_hash)
+        if log.last_index() <= max(self.base, lineage.base):  # a backup's state may have come as a snapshot
             self.lineage = 0
         self.admission_check = AdmissionCheck(
             self.raft,
-            history,
+            lineage,
             self,
             cluster_id=self.cluster_id,
             incarnation=self.replica.incarnation,
@@ -133,15 +133,15 @@ class OperatedNode(SimNode):
         if isinstance(message, CheckMessage):
             self.comparison.receive(caller.node, message)
         else:
-            self.receive(caller.node, message, caller.greeting.store)  # type: ignore[arg-type]  # a `PeerMessage`
+            self.receive(caller.node, message, caller.greeting.directory)  # type: ignore[arg-type]  # a `PeerMessage`
 
     def connected(self, peer: NodeId) -> None:
         super().connected(peer)
         self.comparison.connected()
 
     def begin_write(self, persist: Persist) -> bool:
-        if self.raft.role is Role.LEADER and not self.admission_check.history.id:
-            self.admission_check.begin_history()
+        if self.raft.role is Role.LEADER and not self.admission_check.lineage.id:
+            self.admission_check.begin_lineage()
         return super().begin_write(persist)
 
     def applied(self) -> None:
@@ -164,10 +164,10 @@ class OperatedNode(SimNode):
 
     # `AdmissionHost`.
 
-    def save_history(self, history: History) -> None:
-        self.disk.write(lambda log: setattr(log, "history", history.encode()), lambda: None)
+    def save_lineage(self, lineage: Lineage) -> None:
+        self.disk.write(lambda log: setattr(log, "lineage", lineage.encode()), lambda: None)
 
-    def new_history(self) -> tuple[int, int]:
+    def new_lineage(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + self._random.getrandbits(63), self._scheduler.now
 
     def term_starts(self) -> Sequence[TermStart]:
@@ -176,10 +176,10 @@ class OperatedNode(SimNode):
     def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         self.disk.write(lambda log: setattr(log, "term_starts", starts), lambda: None)
 
-    def renew_store(self, witness: NodeId) -> Store:
-        self.world.check_store_lost(self, witness)
-        self.store = self.store.renewed(self._random.getrandbits(63) | 1)
-        return self.store
+    def renew_directory_id(self, witness: NodeId) -> DirectoryIdentity:
+        self.world.check_directory_lost(self, witness)
+        self.directory = self.directory.renewed(self._random.getrandbits(63) | 1)
+        return self.directory
 
     def redial(self) -> None:
         self.world.streams.end_all(lambda stream: stream.sender is self)
@@ -203,10 +203,10 @@ class OperatedNode(SimNode):
 
     def restart_empty(self, joins: tuple[NodeId, int] | None) -> None:
         """Restart with an empty directory. A real node takes some time to stop, and meanwhile goes on."""
-        store, members = self.store, self.raft.conf.members()
+        directory, members = self.directory, self.raft.conf.members()
 
         def restart() -> None:
-            if self.store == store:  # else an operator has been quicker
+            if self.directory == directory:  # else an operator has been quicker
                 was_up = self.up
                 self.world.stop(self)
                 self.empty_directory(joins)
@@ -259,4 +259,4 @@ def restored(state: MemoryStore, conf: ConfState, cluster_id: int) -> Directory:
     machine, log = StateMachine(state), SimLog(conf)
     index, term = machine.applied_index, machine.applied_term
     log.install(SnapshotMeta(index, term, conf), replace(log.hard_state, term=term, commit=index), log.state_name)
-    return Directory(DiskImage(Store(), log, state.copy()), cluster_id, lineage=0, base=index)
+    return Directory(DiskImage(DirectoryIdentity(), log, state.copy()), cluster_id, lineage=0, base=index)

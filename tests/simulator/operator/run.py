@@ -8,7 +8,7 @@ from random import Random
 
 from raftkv.raft.types import ConfChangeKind
 from raftkv.replica.admission.check import STATES
-from raftkv.replica.admission.standing import OTHER_HISTORY, Remedy
+from raftkv.replica.admission.standing import OTHER_LINEAGE, Remedy
 from raftkv.sim.cluster import describe_node
 from raftkv.sim.config import PRODUCTION, SimConfig
 from raftkv.sim.history import InvariantViolation, Outcome
@@ -150,7 +150,7 @@ def _apply_remedy(world: OperatedCluster, operator: Operator, leader: OperatedNo
     if node not in operator.machines:
         operator.change(leader, ConfChangeKind.REMOVE, node.id)
     elif node.admission_check.standing.remedy in (Remedy.REPLACE, Remedy.GIVE_WAY) or (
-        leader.admission_check.reason_votes_ignored(node.id) == OTHER_HISTORY
+        leader.admission_check.reason_votes_ignored(node.id) == OTHER_LINEAGE
     ):
         operator.replace(leader, node.id)
     elif not node.up:

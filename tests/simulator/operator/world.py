@@ -1,6 +1,6 @@
 """The nodes of a run, and the checks of what they do. Violation ids refer to docs/internals/invariants.md.
 
-The checks do not rely on the nodes' history ids. The simulator numbers the true histories itself, as *lineages*.
+The checks do not rely on the nodes' lineage ids. The simulator numbers the true lineages itself.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftkv.raft.describe import event as describe_event
 from raftkv.raft.membership import context_of
 from raftkv.raft.messages import Append, AppendReply, InstallSnapshot
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import ConfState, EntryKind, Index, NodeId, Role, SnapshotMeta, StoreId, Term
+from raftkv.raft.types import ConfState, DirectoryId, EntryKind, Index, NodeId, Role, SnapshotMeta, Term
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.check import PeerCaller
 from raftkv.replica.admission.greeting import Greeting
@@ -60,22 +60,22 @@ class OperatedCluster:
         self.original = 0
         """The first lineage that was formed."""
         self.original_survives = True
-        """Whether the operator has always left a majority of the original's voters their stores."""
-        self.rolled_back: set[StoreId] = set()
+        """Whether the operator has always left a majority of the original's voters their directories."""
+        self.rolled_back: set[DirectoryId] = set()
         """The stores that were rolled back under their id."""
         self.forked: set[int] = set()
         """The lineages that may have gone on twice from one point, after a rollback or from copies."""
         self.corrupted = False
         self.replicas_disagree = False
         """Whether a leader has heard all members, and found no hash that a majority has."""
-        self.witnessed: set[tuple[NodeId, Term, StoreId]] = set()
+        self.witnessed: set[tuple[NodeId, Term, DirectoryId]] = set()
         """(leader, term, store) for each rollback that a running leader can know of."""
         self._lineages = 0
         self._leaders: dict[tuple[int, Term], tuple[NodeId, int]] = {}
         self._cloned_elections: Counter[int] = Counter()
-        self._in_place: set[int] = set()  # the lineages in which a store was rolled back under its id
+        self._in_place: set[int] = set()  # the lineages in which a directory was rolled back under its id
         self._not_raised: set[int] = set()  # the lineages that started from copies without the jump, and said so
-        self._corrupt_stores: set[StoreId] = set()  # lost already, although their nodes take some time to stop
+        self._corrupt_directories: set[DirectoryId] = set()  # lost already, although their nodes take some time to stop
         self._revisions: set[tuple[int, int]] = set()  # (lineage, revision) of the acknowledged writes
 
     @property
@@ -95,7 +95,7 @@ class OperatedCluster:
         """Start a node, unless it runs."""
         if not node.up:
             node.start()
-            self.add_to_trace(f"{node.id} starts, lineage {node.lineage}, {node.admission_check.history}")
+            self.add_to_trace(f"{node.id} starts, lineage {node.lineage}, {node.admission_check.lineage}")
 
     def stop(self, node: OperatedNode) -> None:
         """Cut the power of a node, unless it is down."""
@@ -107,17 +107,17 @@ class OperatedCluster:
 
     def record_rollback(self, node: OperatedNode) -> None:
         """Note that a stopped node has been given an older directory under that directory's id."""
-        self.rolled_back.add(node.store.id)
+        self.rolled_back.add(node.directory.id)
         self.forked.add(node.lineage)
         self._in_place.add(node.lineage)
         for leader in self.nodes.values():
             progress = leader.raft.progress.get(node.id) if leader.leads and leader.lineage == node.lineage else None
-            if progress is None or not progress.on_record or progress.store != node.store:
+            if progress is None or not progress.on_record or progress.directory != node.directory:
                 continue
             if node.durable.last_index() < min(progress.match, leader.raft.commit):
-                self.witnessed.add((leader.id, leader.raft.term, node.store.id))
+                self.witnessed.add((leader.id, leader.raft.term, node.directory.id))
             else:  # a second copy may have what the first one lacked
-                self.witnessed.discard((leader.id, leader.raft.term, node.store.id))
+                self.witnessed.discard((leader.id, leader.raft.term, node.directory.id))
 
     def record_revision_not_raised(self, leader: OperatedNode) -> None:
         """Note that a leader has warned of repeated revisions. All nodes run this version, so a learner is away."""
@@ -140,10 +140,10 @@ class OperatedCluster:
         if isinstance(message, Append) and message.entries and message.term >= node.raft.term:
             self._take_data(node, self.nodes[caller.node], lineage)
         is_acknowledgement = isinstance(message, AppendReply) and not message.rejected and node.leads
-        if is_acknowledgement and (node.id, node.raft.term, caller.greeting.store.id) in self.witnessed:
+        if is_acknowledgement and (node.id, node.raft.term, caller.greeting.directory.id) in self.witnessed:
             progress = node.raft.progress.get(caller.node)
             if caller.node in node.raft.conf.learners:  # it catches up before it counts again
-                self.witnessed.remove((node.id, node.raft.term, caller.greeting.store.id))
+                self.witnessed.remove((node.id, node.raft.term, caller.greeting.directory.id))
             elif progress is not None and progress.on_record:
                 raise InvariantViolation("H3", f"leader {node.id} counts node {caller.node}, which was rolled back")
 
@@ -155,16 +155,19 @@ class OperatedCluster:
     def check_standing(self, node: OperatedNode) -> None:
         """Check that a node is not told to give up data that its cluster needs."""
         _, conf = self.confs.get(node.lineage, (0, NO_MEMBERS))
-        is_needed = any(record.store == node.store.id for record in conf.stores) and node.lineage not in self.forked
+        is_needed = (
+            any(record.directory == node.directory.id for record in conf.directories)
+            and node.lineage not in self.forked
+        )
         if node.admission_check.standing == standing.REMOVED and is_needed:
             raise InvariantViolation("H5", f"node {node.id} is a voter, but is told that it is no member")
-        if node.admission_check.history.is_superseded and node.lineage == self.original and self.original_survives:
+        if node.admission_check.lineage.is_superseded and node.lineage == self.original and self.original_survives:
             raise InvariantViolation("H2", f"node {node.id} gives way, although its cluster survives")
 
-    def check_store_lost(self, node: OperatedNode, witness: NodeId) -> None:
+    def check_directory_lost(self, node: OperatedNode, witness: NodeId) -> None:
         self.add_to_trace(f"{node.id} learns from {witness} that its store is lost")
         self.counts["store lost"] += 1
-        if node.store.id not in self.rolled_back:
+        if node.directory.id not in self.rolled_back:
             raise InvariantViolation("D8", f"node {witness} takes the vote of node {node.id}, whose disk is whole")
 
     def check_start_over(
@@ -176,13 +179,13 @@ class OperatedCluster:
             raise InvariantViolation("H4", f"node {node.id} sets acknowledged writes aside without an alarm")
         if cause == standing.AHEAD_OF_CLUSTER:
             # Peers refuse a forked store even after it was rolled back to empty. That raises no alarm.
-            if node.lineage not in self.forked and (has_data or node.store.id not in self.rolled_back):
+            if node.lineage not in self.forked and (has_data or node.directory.id not in self.rolled_back):
                 raise InvariantViolation("H4", f"node {node.id} reports lost writes, but nothing was rolled back")
         elif not has_data and not node.raft.leader:
             pass  # it has nothing of its cluster, and may join any other
         elif node.lineage == self.original and self.original_survives and not (greeting and greeting.invited):
             raise InvariantViolation("H2", f"node {node.id} leaves its cluster, which survives")
-        self.lose_store(node)
+        self.lose_directory(node)
 
     def check_scrub(self, node: OperatedNode, scrub_pass: ScrubPass) -> None:
         self.counts["scrub"] += 1
@@ -196,8 +199,8 @@ class OperatedCluster:
 
     def check_repair(self, node: OperatedNode) -> None:
         self.counts["repair"] += 1
-        self._corrupt_stores.add(node.store.id)
-        self.lose_store(node)
+        self._corrupt_directories.add(node.directory.id)
+        self.lose_directory(node)
 
     def check_replaced_state(self, node: OperatedNode, replaced: StateMachine) -> None:
         lost = {key for key in keys_of(replaced) - keys_of(node.machine) if key in self.acknowledged}
@@ -207,7 +210,7 @@ class OperatedCluster:
     def _lineages_of(self, machine: StateMachine) -> set[int]:
         return {self.acknowledged[key] for key in keys_of(machine) if key in self.acknowledged}
 
-    def lose_store(self, node: OperatedNode) -> None:
+    def lose_directory(self, node: OperatedNode) -> None:
         """Note that a node is about to lose its directory. The original survives if the docs say so."""
         if not self.original:
             self.original_survives &= not node.lineage
@@ -222,11 +225,11 @@ class OperatedCluster:
         }
         intact = [
             record.node
-            for record in conf.stores
+            for record in conf.directories
             if record.node in logs
-            and self.nodes[record.node].store.id == record.store
-            and record.store not in self.rolled_back
-            and record.store not in self._corrupt_stores
+            and self.nodes[record.node].directory.id == record.directory
+            and record.directory not in self.rolled_back
+            and record.directory not in self._corrupt_directories
             # Otherwise it may restart with an earlier membership, and need the votes of that one.
             and max(logs[record.node].hard_state.commit, logs[record.node].first_index() - 1) >= index
         ]
@@ -275,12 +278,12 @@ class OperatedCluster:
     def after_apply(self, node: SimNode) -> None:
         lineage, conf = self.nodes[node.id].lineage, node.raft.conf
         index, known = self.confs.get(lineage, (0, NO_MEMBERS))
-        if conf.stores and conf != known and node.raft.conf_history.latest_index > index:
+        if conf.directories and conf != known and node.raft.conf_history.latest_index > index:
             self.confs[lineage] = (node.raft.conf_history.latest_index, conf)
             self.original = self.original or lineage
             if lineage == self.original and set(known.voters) - set(conf.voters):
                 # The operator may remove a voter that was needed. The server refuses that, but Raft does not.
-                intact = sum(self.nodes[record.node].store.id == record.store for record in conf.stores)
+                intact = sum(self.nodes[record.node].directory.id == record.directory for record in conf.directories)
                 self.original_survives &= 2 * intact > len(conf.voters)
 
     def deliver_outcome(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
@@ -318,7 +321,7 @@ class OperatedCluster:
         self.stop(self.nodes[node.id])
 
     def check_commit(self, node: SimNode) -> None:
-        """`SimCluster` checks this, for a single history."""
+        """`SimCluster` checks this, for a single lineage."""
 
     def check_results(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
         """`SimCluster` checks this."""

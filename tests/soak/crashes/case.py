@@ -22,7 +22,7 @@ import pytest
 import structlog
 
 from raftkv.server.recovery.restore import RestoreFailed
-from raftkv.storage import state_store, store_identity
+from raftkv.storage import identity_file, state_store
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, SnapshotFailed, StoreUnusable
 from raftkv.storage.leveldb import engine, table_mapping
 from raftkv.storage.log import store as log_store
@@ -187,7 +187,7 @@ def adapt_storage(patch: pytest.MonkeyPatch) -> None:
     """Scale storage down, and keep track of what it opens."""
     patch.setattr(log_store, "LOG_OPTIONS", replace(log_store.LOG_OPTIONS, write_buffer_bytes=64 << 10))
     patch.setattr(state_store, "STATE_OPTIONS", replace(state_store.STATE_OPTIONS, write_buffer_bytes=64 << 10))
-    patch.setattr(store_identity, "birth_time_ns", lambda _: 0)  # or every image would be a copy
+    patch.setattr(identity_file, "birth_time_ns", lambda _: 0)  # or every image would be a copy
     patch.setattr(table_mapping, "_held", [None])
     close = Watermark.close
     patch.setattr(Watermark, "close", lambda self: (close(self), setattr(self, "is_closed", True)))

@@ -44,7 +44,7 @@ class Holdings:
     hard_state: HardState = HardState(0, 0, 0)  # noqa: RUF009 - immutable
     compacted: tuple[int, int] = (0, 0)  # index and term
     entries: tuple[Entry, ...] = ()
-    history: bytes = b""
+    lineage: bytes = b""
     has_term_start: bool = False
     log_format: int = 3
     must_join: bool = False
@@ -61,7 +61,7 @@ class Holdings:
 class Found:
     holdings: Holdings
     states: frozenset[bytes]  # digests of the current state and of those set aside
-    store: int
+    directory_id: int
     boots: int
 
 
@@ -70,7 +70,7 @@ class Promise:
     """What a start must find. While a write is under way, there are two options."""
 
     options: tuple[Holdings, ...] = (Holdings(),)
-    store: int = 0  # 0 allows any
+    directory_id: int = 0  # 0 allows any
     boots: int = 0
 
     def check(self, found: Found, states: set[bytes]) -> None:
@@ -81,7 +81,7 @@ class Promise:
                 "; ".join(f"{name} is {a!r:.150}, not {b!r:.150}" for name, (a, b) in pairs.items() if a != b)
             )
         assert found.states <= states, "the state is none that the node has ever had"
-        assert self.store in (0, found.store), "the store has another id"
+        assert self.directory_id in (0, found.directory_id), "the directory has another id"
         assert found.boots > self.boots, "the boot count repeats"
 
 
@@ -165,7 +165,7 @@ class StorageDriver:
             log.hard_state,
             (log.snapshot().index, log.snapshot().term),
             _entries(log),
-            log.history,
+            log.lineage,
             TERM_START in log.term_starts,
             log.identity.format_version,
             join_info is not None,
@@ -176,12 +176,14 @@ class StorageDriver:
         if self.snapshot and (parts := list(directory.glob("incoming/*.part"))):
             self._receive(self.snapshot).release()
             assert parts[0].read_bytes() == self.snapshot.path.read_bytes(), "a resumed transfer has a gap"
-        return Found(holdings, frozenset(states), storage.store.id, log.boot_count)
+        return Found(holdings, frozenset(states), storage.directory_identity.id, log.boot_count)
 
     def start(self) -> None:
         found = self.open()
         self.promise.check(found, self.states)
-        self.note(options=(found.holdings,), store=found.store, boots=found.boots)  # the node will act on all of it
+        self.note(
+            options=(found.holdings,), directory_id=found.directory_id, boots=found.boots
+        )  # the node will act on all of it
         self.storage.machine.spill_changes = 3
         self.is_running = True
 

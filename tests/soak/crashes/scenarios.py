@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv.client.new_file import NewFile
-from raftkv.raft.types import ConfState, HardState, SnapshotMeta, StoreRecord
+from raftkv.raft.types import ConfState, DirectoryRecord, HardState, SnapshotMeta
 from raftkv.server.recovery import restore as restoring
 from raftkv.server.snapshots import writing_worker
 from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster
@@ -51,9 +51,11 @@ def _write_a_little(node: StorageDriver) -> None:
     node.apply()
 
 
-def _record_stores(node: StorageDriver) -> None:
+def _record_directories(node: StorageDriver) -> None:
     with node.writing(log_format=3):
-        node.storage.log.use_format_for(ConfState((1,), stores=(StoreRecord(1, node.storage.store.id, 3),)))
+        node.storage.log.use_format_for(
+            ConfState((1,), directories=(DirectoryRecord(1, node.storage.directory_identity.id, 3),))
+        )
 
 
 def reopening(node: StorageDriver) -> None:
@@ -81,7 +83,7 @@ def joining(node: StorageDriver, scratch: Path) -> Action:
     def act(node: StorageDriver) -> None:
         node.start()
         node.install()
-        _record_stores(node)
+        _record_directories(node)
 
     return act
 
@@ -93,7 +95,7 @@ def starting_anew(node: StorageDriver, _: Path) -> Action:
     node.stop()
 
     def act(node: StorageDriver) -> None:
-        node.note(store=0, boots=0)
+        node.note(directory_id=0, boots=0)
         if "initial_cluster_state" not in node.settings:
             with node.writing(Holdings()):
                 remove_node(node.config.data_dir)
@@ -101,7 +103,7 @@ def starting_anew(node: StorageDriver, _: Path) -> Action:
 
     if node.rng.random() < 0.5:
         node.settings = {"initial_cluster_token": "another", "initial_cluster_state": "new"}
-        node.note(options=(Holdings(),), store=0, boots=0)
+        node.note(options=(Holdings(),), directory_id=0, boots=0)
     return act
 
 
@@ -110,15 +112,15 @@ def appending(node: StorageDriver, _: Path) -> Action:
 
     def act(node: StorageDriver) -> None:
         node.start()
-        with node.writing(history=b"history"):
-            node.storage.log.save_history(b"history")
+        with node.writing(lineage=b"history"):
+            node.storage.log.save_lineage(b"history")
         with node.writing(has_term_start=True):
             node.storage.log.save_term_starts([TERM_START])
         for _ in range(8):
             node.rng.choice((node.vote, node.append, node.append, lambda: node.append(size=FILLING_BYTES)))()
             node.apply()
-        node.note(store=0)
-        node.note(store=node.storage.renew_store().id)
+        node.note(directory_id=0)
+        node.note(directory_id=node.storage.renew_directory_id().id)
 
     return act
 
@@ -201,7 +203,7 @@ def setting_aside(node: StorageDriver, _: Path) -> Action:
         node.start()
         directory = node.config.data_dir
         facts = {"term": 1, "index": 2, **cause, **node.storage.describe_membership(node.storage.log.snapshot().conf)}
-        node.note(store=0, boots=0)
+        node.note(directory_id=0, boots=0)
         with node.writing(JOINING, set_aside=(node.held.entries,), unreported=len(cause) // 2):
             aside.mark(directory, facts)
         node.stop()
@@ -218,7 +220,7 @@ def _new_cluster(node: StorageDriver, create: Action) -> Action:
     """`create` makes a data directory from the model's state. Until then, a node would find none."""
     header = convert_for_new_cluster(node.model, BUMP_MIN)
     node.states.add(digest(node.model))
-    node.note(options=(Holdings(),), store=0, boots=0)
+    node.note(options=(Holdings(),), directory_id=0, boots=0)
     index, term = header.applied_index, header.applied_term
 
     def act(node: StorageDriver) -> None:
@@ -274,7 +276,7 @@ machine.apply_many([(entry.index, 1, decode_batch(entry.data)) for entry in entr
 
 
 def migrating(node: StorageDriver, scratch: Path) -> Action:
-    """A directory that the first release has written gets a store id, and format 3 for its log and its state."""
+    """A directory that the first release has written gets an id, and format 3 for its log and its state."""
     config, entries = node.config, node.new_entries(1, 1, 3)
     arguments = [config.data_dir, config.cluster_id, config.member_id, *(each.data.hex() for each in entries)]
     release = scratch.parent.parent / "release"  # see `tests.soak.crashes.play`
@@ -286,7 +288,7 @@ def migrating(node: StorageDriver, scratch: Path) -> Action:
 
     def act(node: StorageDriver) -> None:
         node.start()
-        _record_stores(node)
+        _record_directories(node)
         quota = QuotaSetRequest(prefix=b"k", max_keys=100)
         node.append((entry(4, 1, (CommandKind.QUOTA_SET, quota)),), commit_all=True)
         node.apply()

@@ -31,8 +31,8 @@ NEEDED = {
         "storage/log/store.py _save_boot_count batch",
         "storage/state_store.py open sync_directory",
         "storage/state_store.py open sync_directory 2",
-        "storage/store_identity.py _write sync_descriptor",
-        "storage/store_identity.py _write sync_directory",
+        "storage/identity_file.py _write sync_descriptor",
+        "storage/identity_file.py _write sync_directory",
         "storage/watermark.py create sync_descriptor",
     ),
     "joining": ("storage/log/store.py use_format_for batch", "storage/snapshots/files.py _sync sync_descriptor"),
@@ -44,7 +44,7 @@ NEEDED = {
     ),
     "appending": (
         "storage/log/store.py append batch",
-        "storage/log/store.py save_history batch",
+        "storage/log/store.py save_lineage batch",
         "storage/log/store.py save_term_starts batch",
     ),
     "compacting": (

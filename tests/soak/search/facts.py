@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from raftkv.raft.types import ConfState, Entry, NodeId, StoreId, Term
+from raftkv.raft.types import ConfState, DirectoryId, Entry, NodeId, Term
 
 Entries = tuple[Entry, ...]
 
@@ -18,7 +18,7 @@ Entries = tuple[Entry, ...]
 class Elected:
     term: Term
     node: NodeId
-    store: StoreId
+    directory: DirectoryId
     log: Entries
 
 

@@ -23,18 +23,18 @@ from raftkv.raft.types import (
     ConfChange,
     ConfChangeKind,
     ConfState,
+    DirectoryIdentity,
     EntryKind,
     HardState,
     Index,
     NodeId,
     Role,
     SnapshotMeta,
-    Store,
     TermStart,
 )
 from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
-from raftkv.replica.admission.history import History, history_at_start
+from raftkv.replica.admission.lineage import Lineage, lineage_at_start
 from raftkv.replica.admission.standing import Standing
 from raftkv.sim.disk import SimLog
 from tests.soak.search.facts import Committed, Decided, Elected, Entries, Fact, Held
@@ -73,9 +73,9 @@ class Action(NamedTuple):
 class Envelope:
     sender: NodeId
     node: NodeId
-    store: Store
+    directory: DirectoryIdentity
     stream: tuple[str, int]
-    """The sender's process and history. On a stream, the greeting that names them precedes the message."""
+    """The sender's process and lineage. On a stream, the greeting that names them precedes the message."""
     message: Any
     state: Entries = ()
     """The content of a snapshot."""
@@ -111,7 +111,7 @@ class SearchedNode:
     def __init__(self, node_id: NodeId, setup: Setup) -> None:
         self.id, self.setup = node_id, setup
         self.output: list[Envelope | Fact] = []
-        self.store, self.disk = Store(node_id), SimLog(setup.conf)
+        self.directory, self.disk = DirectoryIdentity(node_id), SimLog(setup.conf)
         self.state: Entries = ()
         self.received: Entries = ()  # the content of the snapshot that is being installed
         self.backup: tuple[HardState, Entries] | None = None
@@ -128,14 +128,14 @@ class SearchedNode:
         self.state, self.received = self.state[: disk.first_index() - 1], ()
         self.writes: list[Write] = []
         self.unapplied: Entries = ()
-        self.raft = Raft(self.id, setup.config, disk, len(self.state), Dice(self.process), self.store)  # type: ignore[arg-type]
+        self.raft = Raft(self.id, setup.config, disk, len(self.state), Dice(self.process), self.directory)  # type: ignore[arg-type]
         self.raft.cloned_election_context = bytes
         self.admission_check: AdmissionCheck | None = None
         if setup.has_admission_checks:
-            history = history_at_start(disk.history, disk, state_hash=0)
+            lineage = lineage_at_start(disk.lineage, disk, state_hash=0)
             self.admission_check = AdmissionCheck(
                 self.raft,
-                history,
+                lineage,
                 self,
                 cluster_id=1,
                 incarnation=self.process,
@@ -145,7 +145,11 @@ class SearchedNode:
             )
 
     def wipe(self) -> None:
-        self.store, self.disk, self.has_lost_disk = Store(self.store.id + 10), SimLog(self.setup.conf), True
+        self.directory, self.disk, self.has_lost_disk = (
+            DirectoryIdentity(self.directory.id + 10),
+            SimLog(self.setup.conf),
+            True,
+        )
         self.restart()
 
     def back_up(self) -> None:
@@ -154,14 +158,14 @@ class SearchedNode:
     def roll_back(self) -> None:
         """Start from the backup, with nothing to tell the node so."""
         assert self.backup is not None
-        history, self.disk, self.has_lost_disk = self.disk.history, SimLog(self.setup.conf), True
+        lineage, self.disk, self.has_lost_disk = self.disk.lineage, SimLog(self.setup.conf), True
         self.disk.append(*self.backup)
-        self.disk.history = history
+        self.disk.lineage = lineage
         self.restart()
 
     def restore_copy(self) -> None:
         """Start from the backup, which the storage recognizes as a copy."""
-        self.renew_store(witness=0)
+        self.renew_directory_id(witness=0)
         self.roll_back()
 
     def time_out(self) -> None:
@@ -267,7 +271,7 @@ class SearchedNode:
         admission_check, sender, message = self.admission_check, envelope.sender, envelope.message
         if admission_check:
             caller = next((caller for caller in admission_check.callers if caller.node == sender), None)
-            is_connected = caller and _stream(caller.greeting) == (envelope.store, *envelope.stream)
+            is_connected = caller and _stream(caller.greeting) == (envelope.directory, *envelope.stream)
             if isinstance(message, GreetingRefusal):
                 admission_check.refused_by(sender, message)
                 return
@@ -283,15 +287,15 @@ class SearchedNode:
                 caller and is_connected and (admission_check.trusts(caller) or admission_check.screen(caller, message))
             ):
                 return
-        self.raft.step(sender, message, envelope.store)
+        self.raft.step(sender, message, envelope.directory)
         if self.raft.log.snapshot_to_install:
             self.received = envelope.state
 
     def _execute(self, ready: Ready) -> None:
         raft = self.raft
         if raft.role is Role.LEADER and ready.entries:
-            if self.admission_check and not self.admission_check.history.id:
-                self.admission_check.begin_history()
+            if self.admission_check and not self.admission_check.lineage.id:
+                self.admission_check.begin_lineage()
             if _has_change(ready.entries):
                 assert raft.log.term(raft.commit) == raft.term, "a change precedes the term's first commit (C2)"
                 assert not _has_change(self.log()[len(self.state) : ready.entries[0].index - 1]), (
@@ -316,8 +320,8 @@ class SearchedNode:
                 self.admission_check.on_event(event)
 
     def _envelope(self, peer: NodeId, message: object, state: Entries = ()) -> Envelope:
-        stream = (str(self.process), self.admission_check.history.id) if self.admission_check else ("", 0)
-        return Envelope(self.id, peer, self.store, stream, message, state)
+        stream = (str(self.process), self.admission_check.lineage.id) if self.admission_check else ("", 0)
+        return Envelope(self.id, peer, self.directory, stream, message, state)
 
     def _snapshot_meta(self) -> SnapshotMeta:
         last = self.state[-1]
@@ -350,9 +354,9 @@ class SearchedNode:
             builder._vote_writes[position] = (numbers[number], vote)
         builder._number = len(numbers)
         # These are written before they are read again, or are never read in this setup.
-        raft.sender_store = Store()
+        raft.sender_directory = DirectoryIdentity()
         candidacy.votes = dict(sorted(candidacy.votes.items()))
-        candidacy.stores = {voter: candidacy.stores[voter] for voter in candidacy.votes}
+        candidacy.directories = {voter: candidacy.directories[voter] for voter in candidacy.votes}
         if raft.role in (Role.FOLLOWER, Role.LEADER):
             candidacy.reason, candidacy.skipped_terms, candidacy.uncommitted_conf = "", False, None
         if raft.role is not Role.LEADER:
@@ -393,7 +397,7 @@ class SearchedNode:
         facts += [Committed(log[: index + 1]) for index in range(raft.commit)]
         assert self.state == log[: len(self.state)], "the applied entries differ from the log (R5)"
         if raft.role is Role.LEADER:
-            facts.append(Elected(raft.term, self.id, self.store.id, log[: raft.term_start_index - 1]))
+            facts.append(Elected(raft.term, self.id, self.directory.id, log[: raft.term_start_index - 1]))
         return facts
 
     def greetings(self) -> list[Envelope]:
@@ -414,11 +418,11 @@ class SearchedNode:
 
     # `AdmissionHost`. The streams follow from the greetings, so they need no upkeep.
 
-    def save_history(self, history: History) -> None:
-        self.disk.history = history.encode()
+    def save_lineage(self, lineage: Lineage) -> None:
+        self.disk.lineage = lineage.encode()
 
-    def new_history(self) -> tuple[int, int]:
-        return 100 + self.store.id, 0
+    def new_lineage(self) -> tuple[int, int]:
+        return 100 + self.directory.id, 0
 
     def term_starts(self) -> Sequence[TermStart]:
         return self.disk.term_starts
@@ -426,10 +430,10 @@ class SearchedNode:
     def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         self.disk.term_starts = tuple(starts)
 
-    def renew_store(self, witness: NodeId) -> Store:
+    def renew_directory_id(self, witness: NodeId) -> DirectoryIdentity:
         assert self.has_lost_disk or not witness, f"{witness} has disqualified a healthy store"
-        self.store = self.store.renewed(self.store.id + 10)
-        return self.store
+        self.directory = self.directory.renewed(self.directory.id + 10)
+        return self.directory
 
     def redial(self) -> None: ...
 
@@ -450,5 +454,5 @@ def _has_change(entries: Entries) -> bool:
     return any(entry.kind is EntryKind.CONF_CHANGE for entry in entries)
 
 
-def _stream(greeting: Greeting) -> tuple[Store, str, int]:
-    return greeting.store, greeting.address, (greeting.history or History()).id
+def _stream(greeting: Greeting) -> tuple[DirectoryIdentity, str, int]:
+    return greeting.directory, greeting.address, (greeting.lineage or Lineage()).id

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.raft import membership, quorum, reads, ready_builder, replication, stores
+from raftkv.raft import directories, membership, quorum, reads, ready_builder, replication
 from raftkv.raft.core import Raft
 from raftkv.raft.log import Log
 from raftkv.raft.reads import ReadIndexQueue
@@ -58,7 +58,7 @@ def commits_an_older_term_by_counting(patch):
 
     def maybe_commit(raft):
         matches = {peer: progress.match for peer, progress in raft.progress.items()}
-        return raft.log.commit_to(stores.value_reached_by_quorum(raft, raft.log.stable, matches))
+        return raft.log.commit_to(directories.value_reached_by_quorum(raft, raft.log.stable, matches))
 
     patch.setattr(replication, "maybe_commit", maybe_commit)
 
@@ -86,7 +86,7 @@ def reads_before_its_term_has_committed(patch):
 
 def reads_without_a_quorum(patch):
     """The leader serves reads without confirming with a majority that it still leads."""
-    patch.setattr(reads, "stores", SimpleNamespace(value_reached_by_quorum=lambda raft, own, tokens: own))
+    patch.setattr(reads, "directories", SimpleNamespace(value_reached_by_quorum=lambda raft, own, tokens: own))
 
 
 def numbers_its_reads_alike_after_a_restart(patch):
@@ -115,12 +115,12 @@ def ignores_the_old_voters(patch):
 
 def counts_the_vote_of_an_emptied_disk(patch):
     """A candidate counts the vote of a member whose data directory has been replaced by an empty one."""
-    patch.setattr(stores, "vote_result", lambda raft: (quorum.vote_result(raft.conf, raft.candidacy.votes), False))
+    patch.setattr(directories, "vote_result", lambda raft: (quorum.vote_result(raft.conf, raft.candidacy.votes), False))
 
 
 def believes_no_witness_of_a_rollback(patch):
     """A node with a rolled-back disk votes, although its peers know that it has lost acknowledged entries."""
-    patch.setattr(Promise, "is_broken_by", lambda self, store, term, last: False)
+    patch.setattr(Promise, "is_broken_by", lambda self, directory, term, last: False)
     patch.setattr(AdmissionCheck, "_set_commit_floor", lambda self: None)
 
 

@@ -40,10 +40,12 @@ class MemberOperator(KeyClient):
 
     def _is_whole(self) -> bool:
         members, conf = self.world.members, self._conf
-        if conf.outgoing or conf.learners or not conf.stores or self.world.nodes != members:
+        if conf.outgoing or conf.learners or not conf.directories or self.world.nodes != members:
             return False
-        stores = {(member.node.api.node_id, member.disk.id.id) for member in members}
-        return stores == {record[:2] for record in conf.stores} and all(m.node.api.conf == conf for m in members)
+        directories = {(member.node.api.node_id, member.disk.id.id) for member in members}
+        return directories == {record[:2] for record in conf.directories} and all(
+            m.node.api.conf == conf for m in members
+        )
 
     async def _until(self, goal: str, is_reached: Callable[[], object], method: str = "", message: Any = None) -> None:
         while not is_reached():

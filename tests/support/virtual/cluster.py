@@ -24,7 +24,7 @@ import structlog
 
 from raftkv.client import AsyncClient
 from raftkv.client.blocking import stand_in
-from raftkv.raft.types import Store
+from raftkv.raft.types import DirectoryIdentity
 from raftkv.rpc.connection import LOG
 from raftkv.server.assembly import OUTDATED, Node
 from raftkv.server.disk.log_writer import RaftLogWriter
@@ -85,7 +85,7 @@ class Member:
 
     def new_disk(self) -> Disk:
         """Return an empty disk. Assign it to `disk` while the member is down, to replace its disk."""
-        return Disk(Store(self.cluster.random.getrandbits(63) | 1), state=State(random=self.cluster.random))
+        return Disk(DirectoryIdentity(self.cluster.random.getrandbits(63) | 1), state=State(random=self.cluster.random))
 
     @property
     def is_up(self) -> bool:
@@ -137,7 +137,7 @@ class Member:
     def set_data_aside(self, facts: Any) -> None:
         """Replace the disk with an empty one that knows how to rejoin, as a node does with data that it cannot use."""
         disk = self.new_disk()
-        self.disk = replace(disk, join_info=JoinInfo.from_facts(facts), awaiting_store=disk.id.id)
+        self.disk = replace(disk, join_info=JoinInfo.from_facts(facts), awaiting_directory=disk.id.id)
 
     async def _join(self) -> None:
         self._open(await join(self.config, self.environment()))

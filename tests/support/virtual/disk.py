@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from raftkv.raft.types import ConfState, Index, NodeId, Store, Term, TermStart
+from raftkv.raft.types import ConfState, DirectoryIdentity, Index, NodeId, Term, TermStart
 from raftkv.server.disk.node_storage import JoinInfo, NodeStorage
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH
 from raftkv.server.settings.config import NodeConfig, founding_conf
@@ -32,8 +32,8 @@ from tests.support.virtual.loop import running
 class Log(SimLog):
     """The simulator's Raft log in memory, with the further methods that a whole node calls."""
 
-    def save_history(self, history: bytes) -> None:
-        self.history = history
+    def save_lineage(self, lineage: bytes) -> None:
+        self.lineage = lineage
 
     def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         self.term_starts = tuple(starts)
@@ -89,7 +89,7 @@ class State(MemoryStore):
 class Disk:
     """Everything of a member that outlasts its process."""
 
-    id: Store
+    id: DirectoryIdentity
     log: Log = field(default_factory=lambda: Log(ConfState(voters=())))
     state: State = field(default_factory=State)
     identity: Any = None
@@ -97,7 +97,7 @@ class Disk:
     """Set when the node has marked this data to be set aside."""
     join_info: JoinInfo | None = None
     """How to rejoin, if earlier data was set aside."""
-    awaiting_store: int = 0
+    awaiting_directory: int = 0
     """The id of the store that has taken the place of that data, until it is on record."""
     growth: str = ""
 
@@ -116,8 +116,8 @@ class Storage(NodeStorage):
             disk.log = Log(founding_conf(config.initial_cluster, config.initial_cluster_token))
         if join_info is not None or disk.identity is None:
             disk.identity = identity
-        self.identity, self.store, self.log = disk.identity, disk.id, disk.log
-        self._awaiting_store = disk.awaiting_store
+        self.identity, self.directory_identity, self.log = disk.identity, disk.id, disk.log
+        self._awaiting_directory = disk.awaiting_directory
         self.states = {self.log.state_name: disk.state}
         self._state_numbers = itertools.count()
         self.state, self._replaced_states = disk.state, []
@@ -142,12 +142,12 @@ class Storage(NodeStorage):
     def remove_unused_state(self, name: str) -> None:
         del self.states[name]
 
-    def renew_store(self) -> Store:
-        self.store = self._disk.id = self.store.renewed(self.store.id + 1)
-        return self.store
+    def renew_directory_id(self) -> DirectoryIdentity:
+        self.directory_identity = self._disk.id = self.directory_identity.renewed(self.directory_identity.id + 1)
+        return self.directory_identity
 
     def note_readmission(self) -> None:
-        self._awaiting_store = self._disk.awaiting_store = 0
+        self._awaiting_directory = self._disk.awaiting_directory = 0
 
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         self._disk.set_aside_facts = facts

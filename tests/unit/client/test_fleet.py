@@ -17,7 +17,7 @@ import contextlib
 import pytest
 
 from raftkv import TLS, AsyncClient
-from raftkv.client.connections.pacing import SAVINGS_S, Budget
+from raftkv.client.connections.pacing import SAVINGS_S, TokenBucket
 from raftkv.server import assembly
 from tests.support.virtual.loop import running
 from tests.unit.client.application import Application, count_traffic, started
@@ -198,20 +198,20 @@ async def test_the_budget_limits_optional_work_and_keeps_a_reserve():
 
     The bucket holds the tokens of `SAVINGS_S` (6 s), and reserves a third of these 24 for vital requests.
     """
-    budget = Budget(lambda: 4)
+    token_bucket = TokenBucket(lambda: 4)
     spent = []
     clock = running().time
 
     async def spend():
         while True:
-            spent.append(await budget.spend())
+            spent.append(await token_bucket.spend())
 
     tasks = [asyncio.create_task(spend()) for _ in range(5)]
     await asyncio.sleep(10)
     assert 4 * 10 <= len(spent) <= 4 * (10 + SAVINGS_S)
     before = clock()
     for _ in range(6):
-        await budget.spend(is_vital=True)
+        await token_bucket.spend(is_vital=True)
     assert clock() == before
     for task in tasks:
         task.cancel()

@@ -1,7 +1,7 @@
 """The states of a client's pool of connections, and the rules that time its background tasks during a shutdown.
 
-A *shutdown* is the time after the program has cancelled all tasks (`Event.CANCEL`), as `asyncio.run` does at its end.
-`Phase` says whether the background tasks run, and `Access` whether the client accepts calls.
+A *shutdown* is the time after the program has cancelled all tasks (`LifecycleEvent.CANCEL`), as `asyncio.run` does at
+its end. `Phase` says whether the background tasks run, and `Access` whether the client accepts calls.
 
 During a shutdown, the tasks run only on `Demand`: for WORK such as a call in progress, or for an OPEN_BLOCK that holds
 a lease. They must also stop from time to time, because the program may be waiting for all tasks to end.
@@ -18,7 +18,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv.client.connections import lifecycle
-from raftkv.client.connections.lifecycle import IGNORED_EVENTS, Access, Event, Lifecycle, Phase, next_phase
+from raftkv.client.connections.lifecycle import IGNORED_EVENTS, Access, Lifecycle, LifecycleEvent, Phase, next_phase
 from raftkv.client.connections.shutdown_timing import (
     BREAK_AFTER_S,
     CLOSE_WAIT_S,
@@ -31,7 +31,7 @@ from raftkv.client.connections.shutdown_timing import (
 )
 from tests.support.lifecycle import reporting_unexpected_events
 
-PAIRS = list(itertools.product(Phase, Event))
+PAIRS = list(itertools.product(Phase, LifecycleEvent))
 
 
 def test_the_docstring_draws_exactly_the_transitions():
@@ -48,17 +48,17 @@ def test_ended_tasks_never_start_again():
 
 def test_only_start_starts_the_tasks():
     stopped = [(phase, event) for phase, event in PAIRS if not phase.has_started_tasks]
-    assert {event for phase, event in stopped if next_phase(phase, event).has_started_tasks} == {Event.START}
+    assert {event for phase, event in stopped if next_phase(phase, event).has_started_tasks} == {LifecycleEvent.START}
 
 
 def test_a_cancellation_begins_a_shutdown_in_every_phase():
-    assert all(next_phase(phase, Event.CANCEL).is_shutdown for phase in Phase)
+    assert all(next_phase(phase, LifecycleEvent.CANCEL).is_shutdown for phase in Phase)
 
 
 @pytest.mark.parametrize("phase", Phase)
 def test_an_event_changes_the_phase_or_is_ignored_or_is_reported(phase):
     """Exactly one of the three holds for each event."""
-    for event in Event:
+    for event in LifecycleEvent:
         on_unexpected = Mock()
         state = Lifecycle(on_unexpected)
         state.phase = phase
@@ -73,7 +73,7 @@ async def test_an_unexpected_event_is_only_a_debug_record_for_the_program(fake_c
     reports = []
     with reporting_unexpected_events(reports.append):
         # The timer that reports TICK runs only during a shutdown.
-        client._context.pool._lifecycle.advance(Event.TICK)
+        client._context.pool._lifecycle.advance(LifecycleEvent.TICK)
     assert reports == ["raftkv client: unexpected event TICK in the phase RUNNING"]
     assert [record.levelno for record in caplog.records if record.name == "raftkv.lifecycle"] == [logging.DEBUG]
     assert (await client.get("a")).value == b"1"

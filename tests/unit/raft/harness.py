@@ -19,16 +19,16 @@ from raftkv.raft.messages import InstallSnapshot, Message
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.ready import RaftEvent, Ready
 from raftkv.raft.types import (
-    UNKNOWN_STORE,
+    UNKNOWN_DIRECTORY,
     Compacted,
     ConfState,
+    DirectoryIdentity,
     Entry,
     EntryKind,
     HardState,
     NodeId,
     Role,
     SnapshotMeta,
-    Store,
 )
 
 FAST = RaftConfig(heartbeat_ticks=1, election_ticks=10, disk_stall_ticks=10, read_retry_ticks=3, split_vote_ticks=3)
@@ -104,8 +104,8 @@ class Envelope:
     sender: NodeId
     to: NodeId
     message: Message
-    store: Store = UNKNOWN_STORE
-    """The sender's store."""
+    directory: DirectoryIdentity = UNKNOWN_DIRECTORY
+    """The sender's directory."""
 
 
 @dataclass
@@ -136,7 +136,7 @@ class SteppedRaft:
     # With `slow_apply`, committed entries wait in `unapplied` until the test calls `apply`.
     slow_apply: bool = False
     unapplied: list[Entry] = field(default_factory=list)
-    store: Store = UNKNOWN_STORE
+    directory: DirectoryIdentity = UNKNOWN_DIRECTORY
 
     @property
     def role(self) -> Role:
@@ -223,30 +223,30 @@ class SteppedRaft:
         self.crash()
         self.state = list(self.disk.state)
         applied = self.state[-1].index if self.state else 0
-        self.raft = Raft(self.id, self.raft.config, self.disk, applied, self.raft.random, self.store)
+        self.raft = Raft(self.id, self.raft.config, self.disk, applied, self.raft.random, self.directory)
         self.up = True
 
     def lose_disk(self) -> None:
         """Restart with an empty disk and the conf state of a first start."""
         self.crash()
         self.disk = FakeDisk(self.cluster.conf)
-        self.store = self.cluster.new_store()
+        self.directory = self.cluster.new_directory()
         self.restart()
 
     def copy_disk(self) -> FakeDisk:
         """Return a copy of the disk as it is now."""
         return copy.deepcopy(self.disk)
 
-    def put_back(self, disk: FakeDisk, store: Store | None = None) -> None:
-        """Restart with an earlier copy of the disk. The node notices that it is a copy, unless `store` is given."""
+    def put_back(self, disk: FakeDisk, directory: DirectoryIdentity | None = None) -> None:
+        """Restart with an earlier copy of the disk. The node notices that it is a copy, unless `directory` is given."""
         self.crash()
         self.disk = copy.deepcopy(disk)
-        self.store = self.store.renewed(self.cluster.new_store().id) if store is None else store
+        self.directory = self.directory.renewed(self.cluster.new_directory().id) if directory is None else directory
         self.restart()
 
     def greet(self, peer: NodeId) -> None:
         """Open a stream to `peer` and introduce this node."""
-        self.cluster[peer].raft.peer_connected(self.id, self.store, self.raft.term, self.raft.log.durable)
+        self.cluster[peer].raft.peer_connected(self.id, self.directory, self.raft.term, self.raft.log.durable)
 
 
 class Cluster:
@@ -264,7 +264,7 @@ class Cluster:
         config: RaftConfig = FAST,
         configs: dict[NodeId, RaftConfig] | None = None,
         seed: int = 0,
-        stores: bool = False,
+        directories: bool = False,
         founding: bool = False,
     ) -> None:
         """
@@ -274,8 +274,8 @@ class Cluster:
             config: the settings of all nodes but those in `configs`.
             configs: the settings of single nodes.
             seed: determines the random timeouts.
-            stores: whether each disk has an ID, its *store*. Otherwise, no store is ever recorded.
-            founding: whether the cluster has yet to go through its bootstrap. This implies `stores`.
+            directories: whether each disk has an ID. Otherwise, no directory is ever recorded.
+            founding: whether the cluster has yet to go through its bootstrap. This implies `directories`.
         """
         self.random = random.Random(seed)
         self.config = config
@@ -290,25 +290,25 @@ class Cluster:
         voters = tuple(node for node in range(1, size + 1) if node not in learners)
         founders = voters[: quorum_size(len(voters))] if founding else ()
         self.conf = ConfState(voters, learners=learners, founders=founders)
-        # This is the last store ID that was handed out, or 0 if the nodes have no stores.
-        self._stores = 1000 if stores or founding else 0
+        # This is the last directory ID that was handed out, or 0 if the nodes have no such IDs.
+        self._stores = 1000 if directories or founding else 0
         for node in range(1, size + 1):
             self.add(node, self.conf, (configs or {}).get(node))
 
     def add(self, node_id: NodeId, conf: ConfState, config: RaftConfig | None = None) -> SteppedRaft:
         """Start a node with an empty disk."""
         disk = FakeDisk(conf)
-        store = self.new_store()
-        raft = Raft(node_id, config or self.config, disk, 0, random.Random(self.random.getrandbits(32)), store)
-        node = self.nodes[node_id] = SteppedRaft(node_id, disk, raft, self, store=store)
+        directory = self.new_directory()
+        raft = Raft(node_id, config or self.config, disk, 0, random.Random(self.random.getrandbits(32)), directory)
+        node = self.nodes[node_id] = SteppedRaft(node_id, disk, raft, self, directory=directory)
         return node
 
-    def new_store(self) -> Store:
+    def new_directory(self) -> DirectoryIdentity:
         """Return the identity of a new, empty disk."""
         if not self._stores:
-            return UNKNOWN_STORE
+            return UNKNOWN_DIRECTORY
         self._stores += 1
-        return Store(self._stores)
+        return DirectoryIdentity(self._stores)
 
     def __getitem__(self, node_id: NodeId) -> SteppedRaft:
         return self.nodes[node_id]
@@ -320,7 +320,7 @@ class Cluster:
 
     def send(self, sender: NodeId, to: NodeId, message: Message) -> None:
         """Put a message on the wire."""
-        self.wire.append(Envelope(sender, to, message, self.nodes[sender].store))
+        self.wire.append(Envelope(sender, to, message, self.nodes[sender].directory))
 
     def send_snapshot(self, node: SteppedRaft, peer: NodeId, index: int) -> None:
         """Send a snapshot of the sender's state. It arrives as one message."""
@@ -336,7 +336,7 @@ class Cluster:
         lost = (envelope.sender, envelope.to) in self.cuts or node is None or not node.up or self.drop(envelope)
         self.delivered(envelope, not lost)
         if node is not None and not lost:
-            node.raft.step(envelope.sender, envelope.message, envelope.store)
+            node.raft.step(envelope.sender, envelope.message, envelope.directory)
         if isinstance(envelope.message, InstallSnapshot):
             sender = self.nodes[envelope.sender]
             if sender.up:
@@ -434,11 +434,11 @@ class Cluster:
 
 
 def recorded(size: int = 3, config: RaftConfig = FAST) -> Cluster:
-    """Return a cluster that node 1 leads. It has committed "first", and all nodes have all stores on record."""
-    cluster = Cluster(size, stores=True, config=config)
+    """Return a cluster that node 1 leads. It has committed "first", and all nodes have all directories on record."""
+    cluster = Cluster(size, directories=True, config=config)
     cluster.elect(1)
     cluster.tick(3)
     cluster.propose("first")
     cluster.tick()
-    assert all(len(node.raft.store_records) == size for node in cluster)
+    assert all(len(node.raft.directory_records) == size for node in cluster)
     return cluster

@@ -106,10 +106,10 @@ def test_a_leader_that_slow_disks_have_elected_waits_for_its_first_answers() -> 
     The followers answer only once the new term is on their disks. Until then, the leader has only their votes.
     """
     for seed in range(10):
-        cluster = Cluster(3, stores=True, seed=seed)
+        cluster = Cluster(3, directories=True, seed=seed)
         cluster.elect(1)
         cluster.tick(5)
-        assert cluster[1].raft.store_records
+        assert cluster[1].raft.directory_records
         for node in cluster:
             node.slow_disk = True
         cluster[1].raft.propose([b"a"])

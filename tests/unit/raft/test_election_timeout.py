@@ -16,7 +16,7 @@ A silence that outlasts the timeout is an *interruption*. Whether it raises the 
 `Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `work` completes the nodes' writes, and
 leaves their messages in `wire`. `settle` also delivers all messages without letting time pass, and `tick`, `elect` and
 `propose` end with it. `recorded(size=3, config=FAST)` is such a cluster, led by node 1, that has the ID of each voter's
-data directory (*store*) on record. `store.renewed(77)` is a copy of a store, with the new ID 77.
+data directory on record. `directory.renewed(77)` is a copy of a directory, with the new ID 77.
 
 `Weather()` is a cluster with production's settings, which node 1 has led for 4 s. A `SECOND` has 100 ticks, heartbeats
 are 5 ticks apart, and the configured timeout is 40. `cut(these, those, ticks)` holds messages back, `stalled_until`
@@ -279,8 +279,8 @@ def test_a_follower_answers_its_own_leader_that_has_stepped_down(kind, is_copy) 
     """
     cluster = recorded()
     raft = cluster[2].raft
-    store = cluster[1].store
-    raft.step(1, kind(raft.term + 1, raft.log.last, raft.term), store.renewed(77) if is_copy else store)
+    directory = cluster[1].directory
+    raft.step(1, kind(raft.term + 1, raft.log.last, raft.term), directory.renewed(77) if is_copy else directory)
     cluster.work()
     is_granted = any(getattr(each.message, "granted", False) for each in cluster.wire)
     assert is_granted == (not is_copy)
@@ -303,9 +303,10 @@ def test_a_sole_voter_keeps_its_own_election_when_its_former_leader_asks_for_a_v
     cluster = recorded(size=2, config=replace(FAST, campaign_jitter_ticks=0))
     raft = cluster[2].raft
     raft.conf = replace(raft.conf, voters=(2,), learners=(1,))
-    # Node 2 now runs on a copy of its store. A copy campaigns 1,000 terms ahead, to avoid the terms of its original.
-    raft.adopt_store(raft.store.renewed(77))
-    raft.step(1, Vote(raft.term + 1, raft.log.last, raft.term), cluster[1].store)
+    # Node 2 now runs on a copy of its directory. A copy campaigns 1,000 terms ahead, to avoid the terms of its
+    # original.
+    raft.adopt_directory(raft.directory.renewed(77))
+    raft.step(1, Vote(raft.term + 1, raft.log.last, raft.term), cluster[1].directory)
     # The node leads only once its own vote is on disk, and the test completes no write.
     assert raft.role is Role.CANDIDATE
 

@@ -92,7 +92,8 @@ def test_a_late_answer_to_a_pre_vote_goes_by_the_store_of_its_sender() -> None:
     The voter must look at the directory (store) that sent the request, and not at that of the latest message.
     """
     config = RaftConfig(campaign_jitter_ticks=0)
-    # With `founding`, the cluster goes through its bootstrap, which registers each voter's store in `conf.stores`.
+    # With `founding`, the cluster goes through its bootstrap, which registers each voter's directory in
+    # `conf.directories`.
     cluster = Cluster(3, config=config, founding=True)
     cluster.wait_leader()
     cluster.tick(20)
@@ -102,10 +103,10 @@ def test_a_late_answer_to_a_pre_vote_goes_by_the_store_of_its_sender() -> None:
     last = leader.raft.log
     for voter, candidate in ((2, 3), (3, 2)):
         raft = cluster[voter].raft
-        assert raft.conf.stores
-        raft.step(candidate, PreVote(term + 1, last.last, last.last_term), cluster[candidate].store)
-        # The latest message comes from the leader's store, which is not the candidate's.
-        raft.step(1, Heartbeat(term, 0, 0), leader.store)
+        assert raft.conf.directories
+        raft.step(candidate, PreVote(term + 1, last.last, last.last_term), cluster[candidate].directory)
+        # The latest message comes from the leader's directory, which is not the candidate's.
+        raft.step(1, Heartbeat(term, 0, 0), leader.directory)
         raft.leader_unreachable(1)
     delays = [cluster[voter].raft.candidacy.campaign_delay for voter in (2, 3)]
     assert min(delays) >= config.pre_vote_resend_ticks

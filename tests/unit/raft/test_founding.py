@@ -39,7 +39,7 @@ def test_with_all_members_present_the_cluster_is_formed_at_once() -> None:
     conf = cluster[1].raft.conf
     assert conf.voters == (1, 2, 3)
     assert conf.founders == ()
-    assert [record.store for record in conf.stores] == [node.store.id for node in cluster]
+    assert [record.directory for record in conf.directories] == [node.directory.id for node in cluster]
 
 
 def test_no_cluster_is_formed_without_all_founders() -> None:

@@ -361,7 +361,7 @@ def test_a_leader_makes_no_change_of_its_own_accord_when_a_caller_could_not(obst
     """A leader proposes by itself to register the members' data directories (stores), but not
     despite the `obstacle`.
     """
-    cluster = Cluster(3, stores=True)
+    cluster = Cluster(3, directories=True)
     cluster.drop = lambda envelope: obstacle == "no commit in this term" and isinstance(envelope.message, AppendReply)
     leader = cluster.elect(1)
     leader.slow_apply = obstacle == "an unapplied change"

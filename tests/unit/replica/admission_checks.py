@@ -10,24 +10,24 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.types import (
     ConfState,
+    DirectoryIdentity,
+    DirectoryRecord,
     HardState,
     Promise,
     SnapshotMeta,
-    Store,
-    StoreRecord,
 )
 from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.replica.admission.greeting import Greeting
-from raftkv.replica.admission.history import History
+from raftkv.replica.admission.lineage import Lineage
 from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.sim.disk import SimLog
 
-FORMED = ConfState((1, 2, 3), stores=tuple(StoreRecord(node, 10 * node, 5) for node in (1, 2, 3)))
+FORMED = ConfState((1, 2, 3), directories=tuple(DirectoryRecord(node, 10 * node, 5) for node in (1, 2, 3)))
 """Three voters that have finished their bootstrap, and have the stores 10, 20 and 30 on record."""
 FORMING = ConfState((1, 2, 3), founders=(1, 2))
 """The same voters before the end of their bootstrap, with no store on record."""
-OURS = History(7, began_s=100)
-OTHER = History(8, began_s=200)
+OURS = Lineage(7, began_s=100)
+OTHER = Lineage(8, began_s=200)
 
 
 class RecordingAdmissionHost:
@@ -49,18 +49,20 @@ def log_at(index: int, conf: ConfState) -> SimLog:
     return log
 
 
-def node(history: History = OURS, conf: ConfState = FORMED, index: int = 10, rejoins: bool = False):
+def node(lineage: Lineage = OURS, conf: ConfState = FORMED, index: int = 10, rejoins: bool = False):
     """Return the admission check, the Raft and the host of node 1, which has store 10 and is in cluster 5."""
-    raft = Raft(1, RaftConfig(), log_at(index, conf), index, random.Random(1), Store(10))
+    raft = Raft(1, RaftConfig(), log_at(index, conf), index, random.Random(1), DirectoryIdentity(10))
     host = RecordingAdmissionHost()
     return (
-        AdmissionCheck(raft, history, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=rejoins),
+        AdmissionCheck(raft, lineage, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=rejoins),
         raft,
         host,
     )
 
 
-def hello(store: int = 20, history: History | None = OURS, **fields) -> Greeting:
+def hello(directory: int = 20, lineage: Lineage | None = OURS, **fields) -> Greeting:
     """Return the greeting of a peer that agrees with a default `node()`, and has its store 10 on record."""
-    usual = Greeting(cluster_id=5, level=FEATURE_LEVEL, store=Store(store), term=1, last=10, history=history)
+    usual = Greeting(
+        cluster_id=5, level=FEATURE_LEVEL, directory=DirectoryIdentity(directory), term=1, last=10, lineage=lineage
+    )
     return replace(usual, **{"applied": 10, "has_data": True, "is_formed": True, "yours": Promise(10), **fields})

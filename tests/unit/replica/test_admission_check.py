@@ -4,33 +4,33 @@ tests/sim/test_operator.py plays whole clusters. This file has the cases that th
 
 Nodes *greet* each other when they open a stream, to find out whether their data belongs together:
 
-    store      The random ID of a data directory. The membership keeps each voter's store *on record*.
-    history    The identity of one bootstrap or restore. A node is *unbound* (`History()`) until it adopts a history's
-               ID. `origin` is the hash of the restored backup, if any. Versions without histories leave `LEGACY`.
-    rival      A peer of another history. A history that meets an earlier one that has a leader is *superseded*, and
+    directory  The random ID of a data directory. The membership keeps each voter's directory *on record*.
+    lineage    The identity of one bootstrap or restore. A node is *unbound* (`Lineage()`) until it adopts a lineage's
+               ID. `origin` is the hash of the restored backup, if any. Versions without lineages leave `LEGACY`.
+    rival      A peer of another lineage. A lineage that meets an earlier one that has a leader is *superseded*, and
                never serves again.
     founder    A voter that must take part in the bootstrap. When the bootstrap is complete, the cluster is *formed*.
 
-`node(history, conf, index)` returns a real check, a real Raft, and a fake host that lists the names of its `calls`.
+`node(lineage, conf, index)` returns a real check, a real Raft, and a fake host that lists the names of its `calls`.
 The call "start_over" would set the node's data aside, and `raft.is_barred` means that the node may not lead. By default
-this is node 1 of cluster 5, with store 10, the history `OURS`, a log up to index 10 in term 1, and no leader. `OTHER`
-began later than `OURS`. In the membership `FORMED`, the voters 1, 2 and 3 have the stores 10, 20 and 30 on record. In
-`FORMING` nothing is on record yet, and nodes 1 and 2 are the founders. `recorded()` is a cluster of three real Raft
-nodes in memory, led by node 1, with all stores on record.
+this is node 1 of cluster 5, with directory 10, the lineage `OURS`, a log up to index 10 in term 1, and no leader.
+`OTHER` began later than `OURS`. In the membership `FORMED`, the voters 1, 2 and 3 have the directories 10, 20 and 30 on
+record. In `FORMING` nothing is on record yet, and nodes 1 and 2 are the founders. `recorded()` is a cluster of three
+real Raft nodes in memory, led by node 1, with all directories on record.
 
-`hello(store=20, history=OURS, ...)` is the greeting of a peer that agrees with a default node. Its `yours` is what the
-peer has on record for node 1: `Promise(10)` by default, and `Promise()` for nothing. `check.admit(peer, greeting)`
+`hello(directory=20, lineage=OURS, ...)` is the greeting of a peer that agrees with a default node. Its `yours` is what
+the peer has on record for node 1: `Promise(10)` by default, and `Promise()` for nothing. `check.admit(peer, greeting)`
 returns a `PeerCaller` for an admitted stream, or a `GreetingRefusal`. `check.screen` says whether a message on that
 stream may be handled, and `check.refused_by` reports that a peer has refused this node's own stream.
 
 `check.standing` is the status that the node reports to operators:
 
     GOOD                      Nothing is wrong.
-    BESIDE_RUNNING_CLUSTER    The node does not serve, because a cluster of another history runs.
+    BESIDE_RUNNING_CLUSTER    The node does not serve, because a cluster of another lineage runs.
     BESIDE_OTHER_DATA         The node does not serve, because a peer has conflicting data and neither has a leader.
     AHEAD_OF_CLUSTER          The node has committed entries that the leader lacks.
     WITHHOLDS_VOTE            A peer has committed entries that the node lacks, so it votes only for nodes with them.
-    UNRECORDED                Another store is on record for the node, so its votes do not count.
+    UNRECORDED                Another directory is on record for the node, so its votes do not count.
     REMOVED                   The node is not a member.
 """
 
@@ -47,20 +47,20 @@ from raftkv.raft.messages import Heartbeat, InstallSnapshot, PreVote, Vote
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import (
     ConfState,
+    DirectoryIdentity,
     Entry,
     EntryKind,
     EntryMark,
     HardState,
     Promise,
     SnapshotMeta,
-    Store,
     TermStart,
 )
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.check import LEADERLESS_ELECTIONS, RIVAL_REDIALS, AdmissionCheck, PeerCaller
 from raftkv.replica.admission.evidence import Evidence, mark_of
-from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
-from raftkv.replica.admission.history import LEGACY, History, history_at_start
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
+from raftkv.replica.admission.lineage import LEGACY, Lineage, lineage_at_start
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.levels import RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
 from raftkv.sim.disk import SimLog
@@ -88,7 +88,7 @@ def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: st
     A version's *feature level* is a number that says which kinds of log entries it understands.
     """
     check, _, host = node(LEGACY)
-    older = hello(history=None, level=level - 1)
+    older = hello(lineage=None, level=level - 1)
     assert isinstance(check.admit(2, older), PeerCaller)
     setattr(host.machine, feature, True)
     assert "start the node with the same version" in check.admit(2, older).reason
@@ -96,7 +96,7 @@ def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: st
 
 
 def test_the_first_version_is_refused_once_stores_are_on_record() -> None:
-    """The first version greets with nothing but the cluster ID, and cannot take part in recording stores."""
+    """The first version greets with nothing but the cluster ID, and cannot take part in recording directories."""
     first = Greeting(cluster_id=5)
     without_records, _, _ = node(LEGACY, ConfState((1, 2, 3)))
     assert isinstance(without_records.admit(2, first), PeerCaller)
@@ -104,21 +104,21 @@ def test_the_first_version_is_refused_once_stores_are_on_record() -> None:
     assert "registers data directories" in with_records.admit(2, first).reason
 
 
-@pytest.mark.parametrize(("store", "yours", "is_admitted"), [(20, 99, True), (21, 10, True), (21, 99, False)])
-def test_an_older_version_is_foreign_only_if_no_record_ties_it_to_this_node(store, yours, is_admitted) -> None:
-    """A peer that names no history is admitted if its store is on record here (20), or it has ours on record (10).
+@pytest.mark.parametrize(("directory", "yours", "is_admitted"), [(20, 99, True), (21, 10, True), (21, 99, False)])
+def test_an_older_version_is_foreign_only_if_no_record_ties_it_to_this_node(directory, yours, is_admitted) -> None:
+    """A peer that names no lineage is admitted if its directory is on record here (20), or it has ours on record (10).
 
-    The feature level 3 stands for an older version that already records stores.
+    The feature level 3 stands for an older version that already records directories.
     """
-    answer = node()[0].admit(2, hello(store, None, level=3, yours=Promise(yours)))
+    answer = node()[0].admit(2, hello(directory, None, level=3, yours=Promise(yours)))
     assert isinstance(answer, PeerCaller) == is_admitted
 
 
 @pytest.mark.parametrize(("last", "is_admitted"), [(0, True), (1, False), (4, False), (5, True)])
 def test_an_older_version_is_foreign_if_its_log_ends_before_this_history_began(last, is_admitted) -> None:
-    """This history was restored at index 5 (`base`), so each of its logs is empty or reaches that far.
+    """This lineage was restored at index 5 (`base`), so each of its logs is empty or reaches that far.
 
-    The peer runs an older version (feature level 3) that names no history. Neither node has the other's store on
+    The peer runs an older version (feature level 3) that names no lineage. Neither node has the other's directory on
     record, so only the peer's `last` index decides.
     """
     check, _, _ = node(replace(OURS, base=5))
@@ -127,58 +127,58 @@ def test_an_older_version_is_foreign_if_its_log_ends_before_this_history_began(l
 
 
 def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() -> None:
-    """An upgraded node adopts the history of a peer that has it on record."""
+    """An upgraded node adopts the lineage of a peer that has it on record."""
     upgraded, _, _ = node(LEGACY)
     assert isinstance(upgraded.admit(2, hello()), PeerCaller)
-    assert upgraded.history == OURS
+    assert upgraded.lineage == OURS
     # Until then its peers refuse it, because the IDs differ. But it has them on record, so they do not take it for an
     # earlier cluster to which they must give way.
     peer, _, _ = node()
-    assert isinstance(peer.admit(2, hello(history=LEGACY, leader=4)), GreetingRefusal)
-    assert peer.history == OURS
+    assert isinstance(peer.admit(2, hello(lineage=LEGACY, leader=4)), GreetingRefusal)
+    assert peer.lineage == OURS
     assert peer.standing == standing.GOOD
 
 
 def test_a_node_that_joined_under_an_older_leader_is_no_earlier_history() -> None:
-    """Node 4 has the history `LEGACY` and a leader, but it has this node on record, so it belongs to the same cluster.
+    """Node 4 has the lineage `LEGACY` and a leader, but it has this node on record, so it belongs to the same cluster.
 
-    It is refused until it has adopted the ID of this history, but it does not supersede this history.
+    It is refused until it has adopted the ID of this lineage, but it does not supersede this lineage.
     """
     check, _, _ = node()
     # Node 4 greets before the leader does, and is further ahead than this node.
     answer = check.admit(4, hello(40, LEGACY, leader=2, applied=12, last=12))
     assert isinstance(answer, GreetingRefusal)
-    assert check.history == OURS
+    assert check.lineage == OURS
     assert check.standing == standing.GOOD
 
 
 def test_the_records_say_which_history_was_first_even_if_the_clocks_do_not() -> None:
-    """If a voter on record in one history turns up in another, the history with the record is the earlier one."""
+    """If a voter on record in one lineage turns up in another, the lineage with the record is the earlier one."""
     check, _, _ = node()
-    # Node 2 is on record here, so its new history is the later one, although its clock says otherwise.
+    # Node 2 is on record here, so its new lineage is the later one, although its clock says otherwise.
     check.admit(2, hello(21, replace(OTHER, began_s=0), leader=4, yours=Promise()))
-    assert not check.history.is_superseded
-    # Node 4 has another store on record for this node, so its history is the earlier one, despite its clock.
+    assert not check.lineage.is_superseded
+    # Node 4 has another directory on record for this node, so its lineage is the earlier one, despite its clock.
     check.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
-    assert check.history.is_superseded
+    assert check.lineage.is_superseded
 
 
 def test_a_node_that_has_returned_from_a_second_cluster_does_not_prove_that_one_earlier() -> None:
-    """A node has left the later history `OTHER` for `OURS`, which was formed without its store.
+    """A node has left the later lineage `OTHER` for `OURS`, which was formed without its directory.
 
     Such a *latecomer* cannot have begun `OURS`, so its record in `OTHER` does not show that `OTHER` came first. The
     clocks decide, on both sides.
     """
     returned, _, _ = node(replace(OURS, is_latecomer=True))
     returned.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
-    assert not returned.history.is_superseded
+    assert not returned.lineage.is_superseded
     left_behind, _, _ = node(OTHER)
-    left_behind.admit(2, hello(21, returned.history, leader=4, yours=Promise()))
-    assert left_behind.history.is_superseded
+    left_behind.admit(2, hello(21, returned.lineage, leader=4, yours=Promise()))
+    assert left_behind.lineage.is_superseded
 
 
 def test_an_unrelated_cluster_that_dials_a_reused_address_changes_nothing() -> None:
-    """The peer has an earlier history and a leader, but another cluster ID, and neither node has the other on record.
+    """The peer has an earlier lineage and a leader, but another cluster ID, and neither node has the other on record.
 
     `rejoins` would allow this node to give up its data for a related cluster.
     """
@@ -191,12 +191,12 @@ def test_an_unrelated_cluster_that_dials_a_reused_address_changes_nothing() -> N
 
 
 def test_a_founder_that_meets_the_cluster_during_an_election_drops_out_of_it() -> None:
-    """An empty founder campaigns, and then learns that the cluster is formed, with store 11 on record in its place.
+    """An empty founder campaigns, and then learns that the cluster is formed, with directory 11 on record in its place.
 
     It gives up its candidacy, and ignores the vote request of another empty node.
     """
-    check, raft, _ = node(History(), FORMING, index=0)
-    blank = check.admit(2, hello(21, History(), last=0, applied=0, has_data=False, is_formed=False, yours=Promise()))
+    check, raft, _ = node(Lineage(), FORMING, index=0)
+    blank = check.admit(2, hello(21, Lineage(), last=0, applied=0, has_data=False, is_formed=False, yours=Promise()))
     raft.campaign()
     assert raft.role.name != "FOLLOWER"
     check.admit(3, hello(30, yours=Promise(11)))
@@ -229,27 +229,27 @@ def test_only_a_peer_that_knows_more_can_say_that_a_node_was_removed() -> None:
     """This node has applied index 10 and does not know node 4, which may have been added at index 11."""
     check, _, _ = node()
     assert isinstance(check.admit(4, hello(40, applied=11)), PeerCaller)
-    assert check.admit(4, hello(40, applied=9)).verdict is Verdict.REMOVED
+    assert check.admit(4, hello(40, applied=9)).verdict is GreetingVerdict.REMOVED
     # A refusal without a greeting comes from an older version, which also says this if it merely lags behind.
     check.refused_by(2, GreetingRefusal("node 1 is no member"))
     assert check.standing == standing.GOOD
 
 
 def test_the_history_at_a_start() -> None:
-    """`history_at_start(saved, log, state_hash)` derives a starting node's history from what is on its disk."""
+    """`lineage_at_start(saved, log, state_hash)` derives a starting node's lineage from what is on its disk."""
     restored = log_at(10, FORMING)
     ran = log_at(10, FORMING)
     ran.append(None, [Entry(11, 1, EntryKind.NORMAL, b"")])
-    bound = History(7, 100, origin=43, base=10)
+    bound = Lineage(7, 100, origin=43, base=10)
     # With an empty log the node is unbound, whatever it has saved.
-    assert history_at_start(OURS.encode(), SimLog(FORMING), 0) == History()
+    assert lineage_at_start(OURS.encode(), SimLog(FORMING), 0) == Lineage()
     # So is a restored node with no entry yet. Its origin is its state's hash with the lowest bit set.
-    assert history_at_start(b"", restored, 42) == History(origin=43, base=10)
-    assert history_at_start(bound.encode(), restored, 42) == History(origin=43, base=10)
-    # Once the log has an entry, the saved history counts. If none was saved, an older version has written the log.
-    assert history_at_start(bound.encode(), ran, 0) == bound
-    assert history_at_start(b"", ran, 0) == LEGACY
-    assert history_at_start(b"", log_at(10, FORMED), 0) == LEGACY
+    assert lineage_at_start(b"", restored, 42) == Lineage(origin=43, base=10)
+    assert lineage_at_start(bound.encode(), restored, 42) == Lineage(origin=43, base=10)
+    # Once the log has an entry, the saved lineage counts. If none was saved, an older version has written the log.
+    assert lineage_at_start(bound.encode(), ran, 0) == bound
+    assert lineage_at_start(b"", ran, 0) == LEGACY
+    assert lineage_at_start(b"", log_at(10, FORMED), 0) == LEGACY
 
 
 def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() -> None:
@@ -282,7 +282,7 @@ def test_a_fork_shows_in_a_compacted_stretch_of_any_other_term(committed: tuple[
     """
     log = SimLog(FORMED)
     log.install(SnapshotMeta(200, 5, FORMED), HardState(5, 0, 200), "state-1")
-    raft = Raft(1, RaftConfig(), log, 200, random.Random(1), Store(10))
+    raft = Raft(1, RaftConfig(), log, 200, random.Random(1), DirectoryIdentity(10))
     starts = (
         TermStart(log_index=11, term=3, checksum=1, previous_term=2),
         TermStart(log_index=164, term=5, checksum=1, previous_term=3),
@@ -305,25 +305,25 @@ def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None
 
 
 def test_a_founder_that_was_set_back_to_before_the_forming_does_not_form_again() -> None:
-    """A peer has seen index 5 in this node's store, whose log is empty, so the disk must have been rolled back.
+    """A peer has seen index 5 in this node's directory, whose log is empty, so the disk must have been rolled back.
 
-    The node takes a new store ID from its host, and may not lead.
+    The node takes a new directory ID from its host, and may not lead.
     """
-    check, raft, host = node(History(), FORMING, index=0)
-    host.renew_store = lambda witness: raft.store.renewed(11)
+    check, raft, host = node(Lineage(), FORMING, index=0)
+    host.renew_directory_id = lambda witness: raft.directory.renewed(11)
     check.admit(2, hello(yours=Promise(10, last=5)))
-    assert raft.store.id == 11
+    assert raft.directory.id == 11
     assert raft.is_barred is True
 
 
 def test_a_saved_history_that_is_too_short_is_damage() -> None:
     with pytest.raises(StateDamaged, match="history"):
-        history_at_start(OURS.encode()[:-1], log_at(0, FORMED), state_hash=0)
+        lineage_at_start(OURS.encode()[:-1], log_at(0, FORMED), state_hash=0)
 
 
 def follow(check: AdmissionCheck, raft: Raft, leader: int = 2) -> None:
     """Let the node receive a heartbeat from `leader`."""
-    raft.step(leader, Heartbeat(raft.term, 0, 1), Store(10 * leader))
+    raft.step(leader, Heartbeat(raft.term, 0, 1), DirectoryIdentity(10 * leader))
     check.update()
 
 
@@ -351,7 +351,7 @@ def leading(levels: dict[int, int]):
         cloned_election_wait_ticks=50,
     )
     for peer, level in levels.items():
-        check.admit(peer, hello(cluster[peer].store.id, level=level, last=raft.log.last, yours=Promise()))
+        check.admit(peer, hello(cluster[peer].directory.id, level=level, last=raft.log.last, yours=Promise()))
     return check, raft, host
 
 
@@ -360,7 +360,7 @@ def test_a_greeting_names_a_leader_only_of_a_formed_cluster_that_serves() -> Non
     assert check.greeting(3).leader == 0
     follow(check, raft)
     assert check.greeting(3).leader == 2
-    # The node learns that its history is superseded. It still follows node 2, but no longer says so.
+    # The node learns that its lineage is superseded. It still follows node 2, but no longer says so.
     check.admit(3, hello(30, replace(OURS, is_superseded=True)))
     assert raft.leader == 2
     assert check.greeting(3).leader == 0
@@ -376,13 +376,13 @@ def test_a_greeting_says_what_the_node_holds() -> None:
     assert greeting.term == 1
     assert greeting.last == 10
     assert greeting.applied == 10
-    assert greeting.yours.store == 20
+    assert greeting.yours.directory == 20
     assert not greeting.blank
     assert greeting.has_data
     assert greeting.is_formed
     assert greeting.invited == 0
     # A node that is about to join has an empty log, and knows no members.
-    greeting = node(History(), ConfState(()), index=0)[0].greeting(2)
+    greeting = node(Lineage(), ConfState(()), index=0)[0].greeting(2)
     assert greeting.blank
     assert not greeting.has_data
     assert not greeting.is_formed
@@ -396,25 +396,25 @@ def test_an_open_stream_ends_when_its_store_turns_out_to_have_forked() -> None:
     check, _, host = node()
     forked = check.admit(2, hello())
     other = check.admit(3, hello(30))
-    check.refused_by(2, GreetingRefusal("", Verdict.FORKED, hello()))
+    check.refused_by(2, GreetingRefusal("", GreetingVerdict.FORKED, hello()))
     assert list(check.callers) == [other]
     assert host.calls.count("close") == 1
     assert not check.screen(forked, Heartbeat(1, 0, 1))
-    assert check.admit(2, hello()).verdict is Verdict.FORKED
+    assert check.admit(2, hello()).verdict is GreetingVerdict.FORKED
 
 
 def test_an_open_stream_ends_when_this_node_is_bound_to_another_history() -> None:
-    """An unbound node admits peers of two histories. A leader's heartbeat binds it to one, and the other is dropped."""
-    check, _, _ = node(History(), FORMING, index=0)
+    """An unbound node admits peers of two lineages. A leader's heartbeat binds it to one, and the other is dropped."""
+    check, _, _ = node(Lineage(), FORMING, index=0)
     ours, other = (check.admit(peer, hello(10 * peer, each, yours=Promise())) for peer, each in ((2, OURS), (3, OTHER)))
     assert list(check.callers) == [ours, other]
     assert check.screen(ours, Heartbeat(1, 0, 1))
-    assert check.history.id == OURS.id
+    assert check.lineage.id == OURS.id
     assert list(check.callers) == [ours]
 
 
 def test_all_streams_end_when_the_history_is_superseded() -> None:
-    """Node 3 reports that the common history is superseded. This node drops all peers, and may no longer lead."""
+    """Node 3 reports that the common lineage is superseded. This node drops all peers, and may no longer lead."""
     check, raft, _ = node()
     check.admit(2, hello())
     assert "out of service" in check.admit(3, hello(30, replace(OURS, is_superseded=True))).reason
@@ -477,7 +477,7 @@ def test_a_node_without_a_leader_minds_a_rival_without_one_after_a_while_and_as_
     raft.now = heard_at = 1000 + timeout_ticks - 1
     check.admit(3, hello(31, OTHER, yours=Promise()))
     assert check.standing == standing.GOOD
-    assert check.reason_votes_ignored(3) == standing.OTHER_HISTORY
+    assert check.reason_votes_ignored(3) == standing.OTHER_LINEAGE
     assert standing_at(check, raft, heard_at + 1) == standing.BESIDE_OTHER_DATA
     assert standing_at(check, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.BESIDE_OTHER_DATA
     assert standing_at(check, raft, heard_at + RIVAL_REDIALS * 30) == standing.GOOD
@@ -487,7 +487,7 @@ def test_a_node_without_a_leader_minds_a_fork_as_long_as_the_peer_dials() -> Non
     """A peer with a forked log is reported and forgotten after the same times as a rival in the test above."""
     check, raft, _ = node()
     raft.now = heard_at = LEADERLESS_ELECTIONS * raft.config.election_ticks - 1
-    check.refused_by(2, GreetingRefusal("", Verdict.FORKED, hello()))
+    check.refused_by(2, GreetingRefusal("", GreetingVerdict.FORKED, hello()))
     assert check.standing == standing.GOOD
     assert standing_at(check, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.BESIDE_OTHER_DATA
     assert standing_at(check, raft, heard_at + RIVAL_REDIALS * 30) == standing.GOOD
@@ -513,7 +513,7 @@ def test_a_node_withholds_its_vote_before_it_says_so() -> None:
     raft.now = 10_000
     check.admit(3, hello(30, last=11, committed=EntryMark(11, 1)))
     assert standing_at(check, raft, 10_001) == standing.GOOD
-    raft.step(2, PreVote(2, 10, 1), Store(20))
+    raft.step(2, PreVote(2, 10, 1), DirectoryIdentity(20))
     assert [(peer, reply.granted) for peer, reply in raft.ready().messages] == [(2, False)]
 
 
@@ -534,11 +534,11 @@ def test_each_partition_that_heals_gives_the_leader_a_new_election_timeout() -> 
 
 
 def test_an_emptied_node_that_was_cut_off_waits_for_a_leader_before_it_advises_a_recovery() -> None:
-    """The node learns that store 11 is on record in its place.
+    """The node learns that directory 11 is on record in its place.
 
     Only one election timeout later does it report UNRECORDED_WITHOUT_LEADER, which advises a recovery.
     """
-    check, raft, _ = node(History(), FORMING, index=0)
+    check, raft, _ = node(Lineage(), FORMING, index=0)
     raft.now = 10_000
     check.admit(2, hello(yours=Promise(11)))
     assert check.standing == standing.UNRECORDED
@@ -549,11 +549,11 @@ def test_an_emptied_node_that_was_cut_off_waits_for_a_leader_before_it_advises_a
 def test_a_node_is_removed_while_a_peer_says_so_and_no_leader_says_otherwise() -> None:
     """The status REMOVED ends when the refusing peer accepts the node after all, or when a leader is heard."""
     check, raft, _ = node()
-    check.refused_by(2, GreetingRefusal("", Verdict.REMOVED, hello()))
+    check.refused_by(2, GreetingRefusal("", GreetingVerdict.REMOVED, hello()))
     assert check.standing == standing.REMOVED
     check.accepted_by(2)
     assert standing_at(check, raft, 1) == standing.GOOD
-    check.refused_by(3, GreetingRefusal("", Verdict.REMOVED, hello(30)))
+    check.refused_by(3, GreetingRefusal("", GreetingVerdict.REMOVED, hello(30)))
     follow(check, raft)
     assert check.standing == standing.GOOD
 
@@ -567,7 +567,7 @@ def test_what_a_node_knows_of_its_peers() -> None:
     assert check.feature_level == 0
     assert check.reason_votes_ignored(2) == ""
     assert check.reason_votes_ignored(3) == ""
-    # Node 3 has store 31, whereas 30 is on record.
+    # Node 3 has directory 31, whereas 30 is on record.
     check.admit(3, hello(31))
     assert check.feature_level == 2
     assert check.reason_votes_ignored(3) == standing.NOT_ON_RECORD
@@ -603,25 +603,25 @@ def test_the_revision_jumps_after_a_cloned_election_if_all_members_understand_it
     assert ("report_revision_not_raised" in host.calls) == (context == b"")
 
 
-def unbound_hello(store: int = 21, origin: int = 0) -> Greeting:
-    """Return the greeting of a peer that has no history yet and no entries."""
-    return hello(store, History(origin=origin), last=0, applied=0, has_data=False, is_formed=False, yours=Promise())
+def unbound_hello(directory: int = 21, origin: int = 0) -> Greeting:
+    """Return the greeting of a peer that has no lineage yet and no entries."""
+    return hello(directory, Lineage(origin=origin), last=0, applied=0, has_data=False, is_formed=False, yours=Promise())
 
 
 @pytest.mark.parametrize(
     ("own", "greeting", "is_heard"),
     [
-        (History(), unbound_hello(), True),
-        (History(origin=43), unbound_hello(origin=43), True),
-        (History(), unbound_hello(origin=43), True),
-        (History(origin=43), unbound_hello(), False),
+        (Lineage(), unbound_hello(), True),
+        (Lineage(origin=43), unbound_hello(origin=43), True),
+        (Lineage(), unbound_hello(origin=43), True),
+        (Lineage(origin=43), unbound_hello(), False),
         (OURS, unbound_hello(), False),
-        (History(), hello(yours=Promise()), False),
+        (Lineage(), hello(yours=Promise()), False),
     ],
     ids=["both new", "both restored", "it is restored", "it lacks the backup", "it is unbound", "it is formed"],
 )
 def test_a_candidate_is_heard_only_if_it_can_win_with_this_vote(own, greeting, is_heard) -> None:
-    """A forming node with the history `own` gets a vote request from a peer with this greeting.
+    """A forming node with the lineage `own` gets a vote request from a peer with this greeting.
 
     It ignores an unbound candidate if it is bound itself, or has a backup that the candidate lacks. While it is
     unbound, it also ignores a candidate of a formed cluster, where its vote would not count.
@@ -635,14 +635,14 @@ def test_a_candidate_is_heard_only_if_it_can_win_with_this_vote(own, greeting, i
 
 
 def test_only_a_leader_of_this_term_or_a_later_one_binds_a_node() -> None:
-    check, raft, host = node(History(), FORMING)
+    check, raft, host = node(Lineage(), FORMING)
     caller = check.admit(2, hello(yours=Promise()))
     assert check.screen(caller, Heartbeat(raft.term - 1, 0, 1))
-    assert check.history.id == 0
+    assert check.lineage.id == 0
     host.calls.clear()
     assert check.screen(caller, Heartbeat(raft.term, 0, 1))
-    assert check.history.id == OURS.id
-    assert host.calls == ["save_history", "greet_again"]
+    assert check.lineage.id == OURS.id
+    assert host.calls == ["save_lineage", "greet_again"]
 
 
 def test_the_term_starts_of_a_snapshot_are_kept_once_it_is_accepted_and_as_far_as_it_reaches() -> None:
@@ -666,7 +666,7 @@ def test_the_term_starts_of_a_snapshot_are_kept_once_it_is_accepted_and_as_far_a
     # Neither that greeting nor an unrelated event of Raft saves the starts.
     check.on_event(RaftEvent("leader_changed", term=1, leader=2))
     assert saved == []
-    raft.step(2, InstallSnapshot(3, SnapshotMeta(20, 2, FORMED)), Store(20))
+    raft.step(2, InstallSnapshot(3, SnapshotMeta(20, 2, FORMED)), DirectoryIdentity(20))
     for event in raft.ready().events:
         check.on_event(event)
     assert saved == [list(starts[:2])]
@@ -695,28 +695,29 @@ def test_a_conflict_with_a_follower_ends_its_stream_and_one_with_the_leader_this
     [
         (OURS, OURS, False),
         (OURS, OTHER, True),
-        (History(), History(7, origin=43), False),
-        (History(origin=43), History(origin=43), False),
-        (History(origin=43), History(7, origin=43), False),
-        (History(origin=43), History(origin=45), True),
-        (History(origin=43), History(7, origin=45), True),
-        (History(origin=43), OURS, True),
+        (Lineage(), Lineage(7, origin=43), False),
+        (Lineage(origin=43), Lineage(origin=43), False),
+        (Lineage(origin=43), Lineage(7, origin=43), False),
+        (Lineage(origin=43), Lineage(origin=45), True),
+        (Lineage(origin=43), Lineage(7, origin=45), True),
+        (Lineage(origin=43), OURS, True),
     ],
 )
 def test_an_unbound_node_can_share_a_log_only_if_it_is_empty_or_has_the_same_backup(one, other, excludes) -> None:
-    """`excludes` says that nodes of two histories can never share a log. The ID of a bound history is 7 or 8 here."""
+    """`excludes` says that nodes of two lineages can never share a log. The ID of a bound lineage is 7 or 8 here."""
     assert one.excludes(other) == other.excludes(one) == excludes
 
 
 @pytest.mark.parametrize("has_met_the_cluster", [False, True])
 def test_a_bound_node_stores_that_the_cluster_was_formed_without_it_only_if_it_was(has_met_the_cluster: bool) -> None:
-    """A peer of a formed cluster has store 11 on record for this node, so the cluster was formed without store 10.
+    """A peer of a formed cluster has directory 11 on record for this node, so the cluster was formed without directory
+    10.
 
     That makes the node a *latecomer*, which is barred from leading. An unbound peer proves nothing of the kind.
     """
     check, raft, _ = node(OURS, FORMING, index=0)
     check.admit(2, hello(yours=Promise(11)) if has_met_the_cluster else unbound_hello())
-    assert check.history.is_latecomer == raft.is_barred == has_met_the_cluster
+    assert check.lineage.is_latecomer == raft.is_barred == has_met_the_cluster
 
 
 def test_a_member_is_reported_as_readmitted_only_when_the_change_was_proposed() -> None:
@@ -734,7 +735,8 @@ def test_a_member_is_reported_as_readmitted_only_when_the_change_was_proposed() 
     assert readmitted == [2]
     assert list(view.joining_learners()) == [2]
     assert list(view.voters()) == [1, 3]
-    # Each node, including the learner, may replace a corrupt state by starting empty, because stores are on record.
+    # Each node, including the learner, may replace a corrupt state by starting empty, because directories are on
+    # record.
     assert all(RaftView(each.raft).can_rebuild() for each in cluster)
     assert [RaftView(each.raft).is_leader for each in cluster] == [True, False, False]
 
@@ -755,37 +757,37 @@ def test_what_a_greeting_leaves_out_is_empty_as_from_an_older_version() -> None:
 
 
 def test_an_invitation_goes_to_a_rivals_store_until_the_member_is_back() -> None:
-    """`member replace` invites a member that runs in another history to give up its data.
+    """`member replace` invites a member that runs in another lineage to give up its data.
 
-    The greeting names its store.
+    The greeting names its directory.
     """
     check, _, _ = node()
-    # Node 2 is not known as a rival yet, so there is no store to invite.
+    # Node 2 is not known as a rival yet, so there is no directory to invite.
     check.invite(2)
     assert check.greeting(2).invited == 0
     check.admit(2, hello(21, OTHER, yours=Promise()))
     check.invite(2)
     assert check.greeting(2).invited == 21
     assert check.greeting(3).invited == 0
-    # Node 2 returns in this node's history, with a new store.
+    # Node 2 returns in this node's lineage, with a new directory.
     check.admit(2, hello(22))
     assert check.greeting(2).invited == 0
     assert check.reason_votes_ignored(2) == standing.NOT_ON_RECORD
 
 
 @pytest.mark.parametrize(
-    ("own", "yours", "is_bound"), [(History(), 10, True), (History(), 0, False), (History(origin=43), 10, False)]
+    ("own", "yours", "is_bound"), [(Lineage(), 10, True), (Lineage(), 0, False), (Lineage(origin=43), 10, False)]
 )
 def test_a_record_of_its_store_binds_a_node_unless_it_has_another_backup(own, yours, is_bound) -> None:
-    """An unbound node adopts the history of a peer that has its store 10 on record, unless their backups differ."""
+    """An unbound node adopts the lineage of a peer that has its directory 10 on record, unless their backups differ."""
     check, _, _ = node(own, FORMING, index=0)
     check.admit(2, hello(yours=Promise(yours)))
-    assert check.history.id == (OURS.id if is_bound else 0)
+    assert check.lineage.id == (OURS.id if is_bound else 0)
 
 
 @pytest.mark.parametrize(("yours", "expected"), [(0, standing.GOOD), (10, standing.GOOD), (11, standing.UNRECORDED)])
 def test_a_node_without_records_is_off_the_record_only_if_a_peer_says_so(yours, expected) -> None:
-    """`yours` is the store that the peer has on record for this node: none, the right one, or another one."""
+    """`yours` is the directory that the peer has on record for this node: none, the right one, or another one."""
     check, _, _ = node(OURS, ConfState((1, 2, 3)))
     assert check.standing == standing.GOOD
     check.admit(2, hello(yours=Promise(yours)))
@@ -816,7 +818,7 @@ EMPTY = {"has_data": False, "is_formed": False}
     ],
 )  # fmt: skip
 def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(own, rival, other, said, gives_way):
-    """This node has the history `own` but no data, and meets the node `rival` with the history `other`.
+    """This node has the lineage `own` but no data, and meets the node `rival` with the lineage `other`.
 
     `said` overrides fields of the rival's greeting, which by default is formed and has data, but has no leader.
 
@@ -825,7 +827,7 @@ def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(o
     may have lost its majority for good. Nor does a rival prevail that has another cluster ID, is superseded, or lacks
     this node's backup.
 
-    Between two empty attempts, that of a founder (node 1 or 2) beats that of another node, and then the higher history
+    Between two empty attempts, that of a founder (node 1 or 2) beats that of another node, and then the higher lineage
     ID wins. `OTHER` has a higher ID than `OURS`.
     """
     check, _, host = node(own, FORMING, index=0)
@@ -834,18 +836,18 @@ def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(o
 
 
 def test_of_two_histories_that_nothing_tells_apart_neither_gives_way() -> None:
-    """Older versions began both histories, so they have no times, and each has the other's node on record.
+    """Older versions began both lineages, so they have no times, and each has the other's node on record.
 
     Both are `LEGACY`, so only the other cluster ID shows that the peer is a rival.
     """
     rival = hello(21, LEGACY, cluster_id=6, leader=2, yours=Promise(99))
     check, _, _ = node(LEGACY)
     check.admit(2, rival)
-    assert not check.history.is_superseded
-    # A history with a time counts as the later one, and does give way to the same rival.
+    assert not check.lineage.is_superseded
+    # A lineage with a time counts as the later one, and does give way to the same rival.
     later, _, _ = node(OURS)
     later.admit(2, rival)
-    assert later.history.is_superseded
+    assert later.lineage.is_superseded
 
 
 def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
@@ -854,7 +856,7 @@ def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
 
 @pytest.mark.parametrize(("is_latecomer", "origin"), [(True, 0), (False, 43)])
 def test_a_founder_gives_way_to_an_empty_attempt_only_among_equals(is_latecomer: bool, origin: int) -> None:
-    """An empty founder with a higher history ID normally wins, as in the table above.
+    """An empty founder with a higher lineage ID normally wins, as in the table above.
 
     It does not win if their backups differ, or if this node is a latecomer, which knows that a cluster was already
     formed without it.
@@ -868,7 +870,7 @@ def test_peers_are_greeted_once_more_when_the_cluster_is_formed() -> None:
     check, raft, host = node(OURS, FORMING, index=0)
     check.update()
     assert "greet_again" not in host.calls
-    raft.step(2, InstallSnapshot(1, SnapshotMeta(10, 1, FORMED)), Store(20))
+    raft.step(2, InstallSnapshot(1, SnapshotMeta(10, 1, FORMED)), DirectoryIdentity(20))
     check.update()
     check.update()
     assert host.calls.count("greet_again") == 1
@@ -880,4 +882,4 @@ def test_the_comparison_of_replicas_sees_rafts_term_and_members() -> None:
     view = RaftView(raft)
     assert view.term == raft.term
     assert sorted(view.members()) == [1, 2, 3]
-    assert view.has_store_records() is True
+    assert view.has_directory_records() is True

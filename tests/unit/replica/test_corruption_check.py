@@ -209,7 +209,7 @@ class FakeCheckHost:
     def joining_learners(self):
         return self.cluster["joining"]
 
-    def has_store_records(self):
+    def has_directory_records(self):
         return self.cluster.get("record", True)
 
     def voters_on_record(self):

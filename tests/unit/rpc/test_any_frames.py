@@ -32,7 +32,7 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.held_calls import CallBudgets
@@ -57,7 +57,7 @@ class Peer:
         self.connection = Connection(LIMITS, on_call=self._serve if is_client else None)
         if holds_calls:
             budgets = CallBudgets()
-            budgets.shared = budgets.reserve = Budget(1)
+            budgets.shared = budgets.reserve = IterationBudget(1)
             self.connection.limit_new_calls(budgets)
         self.connection.connection_made(self.wire)
         self.is_client = is_client

@@ -20,7 +20,7 @@ from h2 import events
 from h2.connection import H2Connection
 from h2.settings import SettingCodes
 
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.rpc.call import Call
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.frames import WINDOW_UPDATE
@@ -55,7 +55,7 @@ class Conversation:
             self.server._h2.decoder = hpack.Decoder()
         if holds_calls:
             budgets = CallBudgets()
-            budgets.shared = budgets.reserve = Budget(1)
+            budgets.shared = budgets.reserve = IterationBudget(1)
             self.server.limit_new_calls(budgets)
         self.server.connection_made(self.wire)
         self.client = H2Connection()

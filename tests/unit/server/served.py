@@ -19,7 +19,7 @@ from unittest import mock
 import grpc
 
 from raftkv._pb import cluster_pb2, kv_pb2, lease_pb2, maintenance_pb2
-from raftkv.raft.types import Entry, EntryKind, Store
+from raftkv.raft.types import DirectoryIdentity, Entry, EntryKind
 from raftkv.rpc.channel import Channel
 from raftkv.rpc.limits import Limits
 from raftkv.server import assembly
@@ -122,7 +122,7 @@ async def serve(**settings: Any) -> AsyncIterator[Served]:
 
 @contextlib.asynccontextmanager
 async def _serve(config: NodeConfig) -> AsyncIterator[Served]:
-    storage = Storage(config, Disk(Store(1)))
+    storage = Storage(config, Disk(DirectoryIdentity(1)))
     tls = NodeTls(config)
     published = asyncio.Event()
     done = asyncio.Event()

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from random import Random
 
-from raftkv.raft.types import ConfState, SnapshotMeta, StoreRecord
+from raftkv.raft.types import ConfState, DirectoryRecord, SnapshotMeta
 from raftkv.server.recovery.restore import RestoreFailed, export, inspect
 from raftkv.state.backups.restoring import BUMP_MIN, BumpOverflow, convert_for_new_cluster
 from raftkv.state.integrity.mending import mend
@@ -38,7 +38,7 @@ INSTRUMENTED = (
 
 
 def seeds(chance: Random) -> Iterator[list[bytes]]:
-    confs = (ConfState((1, 2, 3)), ConfState((1, 2), (1,), (3,), joining=(3,), stores=(StoreRecord(1, 7, 2),)))
+    confs = (ConfState((1, 2, 3)), ConfState((1, 2), (1,), (3,), joining=(3,), directories=(DirectoryRecord(1, 7, 2),)))
     for driver in histories():
         records = list(driver.store.iterate(b"", None))
         for conf in confs:

@@ -20,7 +20,7 @@ import grpc
 import hpack
 from h2.errors import ErrorCodes
 
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import LOG, Connection
 from raftkv.rpc.frames import ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PING, frame_header
@@ -83,7 +83,7 @@ class _End:
             connection._reader.fast_path, connection._h2.decoder = None, hpack.Decoder(1 << 20)
         if mode & _HOLDS_CALLS and not is_client:
             budgets = CallBudgets()
-            budgets.shared = budgets.reserve = Budget(1)
+            budgets.shared = budgets.reserve = IterationBudget(1)
             connection.limit_new_calls(budgets)
         connection.connection_made(self.wire)
         self.wire.written.clear()

@@ -14,10 +14,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 
-from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta, StoreRecord, TermStart
-from raftkv.replica.admission.history import History, history_at_start
+from raftkv.raft.types import ConfState, DirectoryRecord, Entry, EntryKind, HardState, SnapshotMeta, TermStart
+from raftkv.replica.admission.lineage import Lineage, lineage_at_start
 from raftkv.state.store import StateDamaged
-from raftkv.storage import store_identity
+from raftkv.storage import identity_file
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.leveldb.engine import Engine
@@ -29,15 +29,15 @@ from tests.soak.fuzz.inputs import pair, scratch, unpair
 INSTRUMENTED = (
     "raftkv.storage.log",
     "raftkv.storage.watermark",
-    "raftkv.storage.store_identity",
+    "raftkv.storage.identity_file",
     "raftkv.storage.leveldb.files",
-    "raftkv.replica.admission.history",
+    "raftkv.replica.admission.lineage",
 )
 _NODE = keys.Identity(cluster_id=5, node_id=1, name="n1")
 
 
 def seeds(chance: Random) -> Iterator[list[bytes]]:
-    conf = ConfState((1, 2), (1,), (3,), joining=(3,), stores=(StoreRecord(1, 7, 2),))
+    conf = ConfState((1, 2), (1,), (3,), joining=(3,), directories=(DirectoryRecord(1, 7, 2),))
     entries = [Entry(index, 1 + index // 3, chance.choice(list(EntryKind)), b"data") for index in range(1, 6)]
     for is_compacted in (False, True):
         with scratch() as folder:
@@ -46,7 +46,7 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
                 log.append(HardState(2, 1, 4), entries)
                 if is_compacted:
                     log.compact(SnapshotMeta(3, 2, conf))
-                    log.save_history(History(7, began_s=100).encode())
+                    log.save_lineage(Lineage(7, began_s=100).encode())
                     log.save_term_starts([TermStart(1, 1, 5, 0)])
             written = _newest(folder / "log", "*.log").read_bytes()
             manifest = _newest(folder / "log", "MANIFEST-*").read_bytes()
@@ -86,8 +86,8 @@ def _write(path: Path, parts: list[bytes]) -> dict[bytes, bytes]:
         elif tag == b"j":
             with suppress(ValueError, RecursionError):
                 if isinstance(fields := json.loads(body), dict) and "inodes" in fields:
-                    body = json.dumps(fields | {"crc32c": store_identity._checksum(fields)}).encode()
-            path.with_name(store_identity.FILE_NAME).write_bytes(body)
+                    body = json.dumps(fields | {"crc32c": identity_file._checksum(fields)}).encode()
+            path.with_name(identity_file.FILE_NAME).write_bytes(body)
         elif tag in b"lm":
             with _newest(path, "*.log" if tag == b"l" else "MANIFEST-*").open("ab") as file:
                 file.write(body)
@@ -108,6 +108,10 @@ def check(parts: list[bytes]) -> None:
             for entry in entries:
                 key, value = keys.encode_entry(entry, log.term(entry.index - 1))
                 assert records[key] == value
-            history_at_start(log.history, log, state_hash=0)
-            store = store_identity.claim(folder, watermark_path(path), new=False, batch=log.batch_at_open).store
-            assert all(0 <= number < 1 << 64 for number in (store.id, *store.origins)), "no greeting can hold this id"
+            lineage_at_start(log.lineage, log, state_hash=0)
+            directory_identity = identity_file.claim(
+                folder, watermark_path(path), new=False, batch=log.batch_at_open
+            ).directory_identity
+            assert all(0 <= number < 1 << 64 for number in (directory_identity.id, *directory_identity.origins)), (
+                "no greeting can hold this id"
+            )

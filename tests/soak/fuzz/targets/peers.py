@@ -16,10 +16,10 @@ from google.protobuf.message import DecodeError
 
 from raftkv._pb import raft_pb2
 from raftkv.raft.messages import Append
-from raftkv.raft.types import ConfChange, ConfChangeKind, Entry, EntryKind, StoreRecord
+from raftkv.raft.types import ConfChange, ConfChangeKind, DirectoryRecord, Entry, EntryKind
 from raftkv.replica.admission.check import PeerCaller
 from raftkv.replica.admission.greeting import GreetingRefusal
-from raftkv.replica.admission.history import LEGACY, History
+from raftkv.replica.admission.lineage import LEGACY, Lineage
 from raftkv.replica.effects import PeerMessage
 from raftkv.rpc.call import CallStatus
 from raftkv.server.peers import codec, greeting
@@ -40,7 +40,7 @@ _STEPS = {
 _CHECK_ARGUMENTS = (
     (),
     (LEGACY,),
-    (History(), admission_checks.FORMING, 0),
+    (Lineage(), admission_checks.FORMING, 0),
     (admission_checks.OTHER, admission_checks.FORMED, 10, True),
 )
 
@@ -72,7 +72,7 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
     yield _conversation(leader=1)
     yield _conversation(leader=2)
     for kind in ConfChangeKind:
-        changes = [ConfChange(((kind, 3), (kind, 4))[:count], b"", (StoreRecord(2, 20, 1),)) for count in (2, 0, 1)]
+        changes = [ConfChange(((kind, 3), (kind, 4))[:count], b"", (DirectoryRecord(2, 20, 1),)) for count in (2, 0, 1)]
         entries = tuple(Entry(at, 1, EntryKind.CONF_CHANGE, each.encode()) for at, each in enumerate(changes, 1))
         yield [_batch(2, Append(1, 0, 0, entries, 3)), b"t", b"c", b"k"]
     for field in raft_pb2.PeerMessage.DESCRIPTOR.oneofs_by_name["kind"].fields:
@@ -86,7 +86,7 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
         FULL,
         admission_checks.hello(),
         admission_checks.hello(21, admission_checks.OTHER, leader=2),
-        admission_checks.hello(history=None),
+        admission_checks.hello(lineage=None),
     )
     for number in range(len(_CHECK_ARGUMENTS)):
         for hello in (*hellos, admission_checks.hello(committed=FULL.committed, term_starts=FULL.term_starts)):
@@ -113,7 +113,7 @@ def _greet(admission_check: Any, sender: int, text: bytes) -> None:
         assert isinstance(answer, PeerCaller)
         admission_check.greeted(answer, hello)
     admission_check.update()
-    admission_check.history.encode()
+    admission_check.lineage.encode()
     greeting.from_headers(dict(greeting.to_headers(admission_check.greeting(sender))))
 
 
@@ -132,7 +132,7 @@ def check(parts: list[bytes]) -> None:
         if tag == b"g" and len(part) > 1:
             if admission_check is None:
                 admission_check, raft, host = admission_checks.node(*_CHECK_ARGUMENTS[part[1] % len(_CHECK_ARGUMENTS)])
-                host.renew_store = lambda _, raft=raft: raft.store.renewed(99)
+                host.renew_directory_id = lambda _, raft=raft: raft.directory.renewed(99)
             _greet(admission_check, 2 + part[1] // len(_CHECK_ARGUMENTS) % 3, part[2:])
         elif tag in _STEPS:
             _STEPS[tag](node)

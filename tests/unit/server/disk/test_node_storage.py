@@ -1,8 +1,9 @@
 """A node opens its directory. It notices an older copy that was put back in place, and takes nothing else for that.
 
-A *store* is the identity of a data directory. A copy gets a new store, with the old ID among its `origins`. The
-*marker* is an empty file whose name has the number of a recent batch of the log, so a marker that is ahead of the log
-reveals an older copy. The marker is renamed once in INTERVAL_S, plus BURST extra times, and at a clean stop.
+The names of the tests call the identity of a data directory a *store*. A copy gets a new identity, with the old ID
+among its `origins`. The *marker* is an empty file whose name has the number of a recent batch of the log, so a marker
+that is ahead of the log reveals an older copy. The marker is renamed once in INTERVAL_S, plus BURST extra times, and at
+a clean stop.
 
 A damaged node calls `mark` with some facts, and `set_aside` then moves its data into evidence-TERM-INDEX. The file
 "rejoining", later "rejoining-STORE", says that the next store may ask the cluster to readmit it.
@@ -65,10 +66,10 @@ def test_an_older_copy_that_is_put_back_in_place_is_a_copy(
     subprocess.run(["cp", "-a", f"{copy}/.", data], check=True)
     with opened(data) as second:
         assert second.is_copy
-        assert second.store.origins == (first.store.id,)
+        assert second.directory_identity.origins == (first.directory_identity.id,)
     with opened(data) as third:
         assert third.is_copy is False
-        assert third.store == second.store
+        assert third.directory_identity == second.directory_identity
     assert len(marked_batches(data)) == 1
 
 
@@ -87,7 +88,7 @@ def test_a_marker_that_lags_or_is_gone_means_nothing(tmp_path: Path, monkeypatch
     subprocess.run(["chmod", "-R", "g+r", tmp_path], check=True)
     with opened(tmp_path) as second:
         assert second.is_copy is False
-        assert second.store == first.store
+        assert second.directory_identity == first.directory_identity
 
 
 def test_a_new_log_has_no_marker_of_the_old_one(tmp_path: Path) -> None:
@@ -157,7 +158,7 @@ def test_no_other_store_awaits_readmission(emptied: Path, tmp_path: Path) -> Non
         fill(storage.log, 3)
         copy = image(emptied, tmp_path / "copy")
         # The node takes a new store, as it does after a rollback.
-        storage.renew_store()
+        storage.renew_directory_id()
         assert not storage.awaits_readmission
     assert not awaits_readmission(emptied)
     # Without this file, the directory counts as a copy even on a file system that has no birth times.

@@ -20,7 +20,7 @@ async def test_an_empty_founder_serves_until_something_shows_that_others_have_th
     The test sets one field of the node's `Raft`. If another node leads, or if node 1 is barred from leading, the
     cluster exists already, and node 1 lacks its state. If node 1 leads, it lacks nothing.
     """
-    raft = Cluster(3, stores=True, founding=True)[1].raft
+    raft = Cluster(3, directories=True, founding=True)[1].raft
     first_state = FirstState(Replica(raft, 1), 0, lambda: None)
     assert first_state.is_lacking() is False
     setattr(raft, field, value)

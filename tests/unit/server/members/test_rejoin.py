@@ -20,10 +20,10 @@ from raftkv.server.errors import NotReplaceable
 from raftkv.server.members.changes import MemberChanges
 from raftkv.state.commands import CommandKind
 from raftkv.state.records.alarms import REPLICA_DIFFERS
-from raftkv.storage.set_aside import LOST_WRITES, OTHER_HISTORY
+from raftkv.storage.set_aside import LOST_WRITES, OTHER_LINEAGE
 
 # For each cause of setting data aside, these are the facts that the node saves.
-CAUSES = {"lost writes": {"cause": LOST_WRITES}, "another history": {"cause": OTHER_HISTORY}, "a repair": {}}
+CAUSES = {"lost writes": {"cause": LOST_WRITES}, "another history": {"cause": OTHER_LINEAGE}, "a repair": {}}
 ENDS = {
     "stopped": lambda member: member.stop(),
     "killed": lambda member: member.crash(),
@@ -51,7 +51,7 @@ async def votes_soon(member, seconds=20):
     """Return whether the member's store gets on record within `seconds`."""
     for _ in range(seconds * 10):
         await asyncio.sleep(0.1)
-        if member.node.raft.store_records and member.node.raft.on_record:
+        if member.node.raft.directory_records and member.node.raft.on_record:
             return True
     return False
 

@@ -1,7 +1,7 @@
 """What nodes say of themselves when they dial each other.
 
 A greeting travels in the headers of the call, and a refusal in its status. FULL is a greeting with every field set.
-`level` is the sender's feature level, and `store` is the identity of its data directory.
+`level` is the sender's feature level, and `directory` is the identity of its data directory.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from raftkv.raft.types import UNKNOWN_STORE, Promise, Store
-from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
-from raftkv.replica.admission.history import History
+from raftkv.raft.types import UNKNOWN_DIRECTORY, DirectoryIdentity, Promise
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
+from raftkv.replica.admission.lineage import Lineage
 from raftkv.rpc.call import CallStatus
 from raftkv.server.peers.greeting import from_headers, from_status, to_headers, to_status
 from tests.unit.server.peers.greetings import FULL
@@ -21,16 +21,26 @@ from tests.unit.server.peers.greetings import FULL
     "greeting",
     [
         FULL,
-        Greeting(cluster_id=1, level=3, store=Store(7), term=3, last=12, yours=Promise(9, last=4), address="n1:2380"),
-        Greeting(cluster_id=1, level=4, store=Store(7), blank=True, history=History(is_superseded=True)),
+        Greeting(
+            cluster_id=1,
+            level=3,
+            directory=DirectoryIdentity(7),
+            term=3,
+            last=12,
+            yours=Promise(9, last=4),
+            address="n1:2380",
+        ),
+        Greeting(
+            cluster_id=1, level=4, directory=DirectoryIdentity(7), blank=True, lineage=Lineage(is_superseded=True)
+        ),
     ],
 )
 def test_a_greeting_arrives_as_it_was_meant(greeting: Greeting) -> None:
     assert from_headers(dict(to_headers(greeting))) == greeting
 
 
-@pytest.mark.parametrize("verdict", Verdict)
-def test_a_refusal_arrives_as_it_was_meant(verdict: Verdict) -> None:
+@pytest.mark.parametrize("verdict", GreetingVerdict)
+def test_a_refusal_arrives_as_it_was_meant(verdict: GreetingVerdict) -> None:
     refusal = GreetingRefusal("no", verdict, FULL)
     assert from_status(to_status(refusal)) == refusal
 
@@ -46,7 +56,7 @@ def test_a_node_without_a_level_understands_the_record_of_stores() -> None:
 
 def test_an_older_node_says_nothing() -> None:
     greeting = from_headers({"raftkv-cluster": "1", "raftkv-from": "2"})
-    assert (greeting.store, greeting.history, greeting.level) == (UNKNOWN_STORE, None, 0)
+    assert (greeting.directory, greeting.lineage, greeting.level) == (UNKNOWN_DIRECTORY, None, 0)
 
 
 @pytest.mark.parametrize("name", ["cluster", "store", "log", "yours", "level", "history", "entries", "standing"])

@@ -36,7 +36,7 @@ async def ask(member, **changes):
     `changes` falsify the identity that the member has read from its damaged data.
     """
     api = member.node.api
-    own = DamagedMember(api.cluster_id, api.node_id, member.name, api.history_id)._replace(**changes)
+    own = DamagedMember(api.cluster_id, api.node_id, member.name, api.lineage_id)._replace(**changes)
     await member.crash()
     return await confirm(member.config, member.environment(), own, [])
 
@@ -59,7 +59,7 @@ def test_a_damaged_leader_is_spared_once_the_others_have_elected_one(virtual):
         ({"cluster_id": 7}, "the data is of cluster 7"),
         ({"node_id": 7}, "has no member 7"),
         ({"name": "n2"}, "belongs to n3"),
-        ({"history_id": 7}, "another bootstrap"),
+        ({"lineage_id": 7}, "another bootstrap"),
     ],
 )
 def test_only_its_own_cluster_counts(virtual, changes, reason):

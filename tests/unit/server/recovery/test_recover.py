@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-from raftkv.raft.types import ConfState, Entry, StoreRecord
+from raftkv.raft.types import ConfState, DirectoryRecord, Entry
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery import survivors as server_surviving
 from raftkv.server.recovery.restore import RecoverConfig, Recovered, RestoreFailed, recover
@@ -424,8 +424,8 @@ def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> No
     # Put the three stores on record in each state.
     for name in CLUSTER:
         with started(tmp_path / name, name) as storage:
-            records.append(StoreRecord(storage.identity.node_id, storage.store.id, 10))
-    conf = ConfState(founding_conf(CLUSTER, TOKEN).voters, stores=tuple(sorted(records)))
+            records.append(DirectoryRecord(storage.identity.node_id, storage.directory_identity.id, 10))
+    conf = ConfState(founding_conf(CLUSTER, TOKEN).voters, directories=tuple(sorted(records)))
     for name in CLUSTER:
         with started(tmp_path / name, name) as storage:
             assert not list(storage.apply([], conf, must_pause=bool))

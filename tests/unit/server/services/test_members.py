@@ -219,8 +219,8 @@ async def test_only_a_member_whose_store_is_lost_is_replaced(
 async def test_nodes_of_an_older_version_must_go_first(
     served: Served, n2: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A membership that records no data directories (`stores`) shows that an older version is still running."""
-    monkeypatch.setattr(NodeApi, "conf", replace(served.node.conf, stores=()))
+    """A membership that records no data directories (`directories`) shows that an older version is still running."""
+    monkeypatch.setattr(NodeApi, "conf", replace(served.node.conf, directories=()))
     error = await failure(served.cluster.MemberRemove(pb.MemberRemoveRequest(ID=n2)))
     assert "a member runs an older version of raftkv: upgrade all nodes" in str(error.details())
 

@@ -21,7 +21,7 @@ import pytest
 
 from raftkv._pb import session_pb2
 from raftkv._pb.kv_pb2 import PutRequest, RangeRequest, TxnRequest
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import Limits
@@ -323,7 +323,7 @@ async def test_a_flood_of_unary_calls_reaches_the_limit_instead_of_queueing(serv
 
 async def test_a_budget_spreads_work_over_rounds_in_order() -> None:
     """A budget of 10 per iteration of the loop starts five tasks that cost 2. A cancelled task is skipped."""
-    budget = Budget(10)
+    budget = IterationBudget(10)
     begun = []
 
     async def work(number: int) -> None:

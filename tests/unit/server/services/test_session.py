@@ -25,7 +25,7 @@ from raftkv._pb import session_pb2 as pb
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.client import AsyncClient, Get, Put
 from raftkv.replica.effects import Answers
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.server.errors import NoLeader, RequestTimeout
 from raftkv.server.pending_requests import Waiter
 from raftkv.server.process import listeners
@@ -112,7 +112,7 @@ async def test_requests_that_wait_for_a_budget_count_as_in_flight(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A budget limits the work that starts in one iteration of the loop. Here a huge debt holds all work back."""
-    budget = Budget(10)
+    budget = IterationBudget(10)
     debt = 1 << 60
     budget.try_charge(debt)
     monkeypatch.setattr(session_stream.SessionStreamHandler, "_budget_of", lambda *_: budget)

@@ -18,7 +18,7 @@ from raftkv.storage.errors import StoreDamaged
 from raftkv.storage.leveldb.files import current_manifest
 from raftkv.storage.leveldb.folders import DIAGNOSTIC_FILES
 from raftkv.storage.leveldb.log_format import file_of_record, log_of_deletes, read_log
-from raftkv.storage.log.opening import readable_history
+from raftkv.storage.log.opening import readable_lineage
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.surviving import Survivor
 from raftkv.storage.watermark import Watermark
@@ -52,7 +52,7 @@ def assert_refused_and_unchanged(data_dir, file, offset):
         file.write_bytes(data)
         before = contents(data_dir / "log")
         # A start with --rejoin calls this before it has asked the cluster, so it must change nothing either.
-        readable_history(data_dir / "log")
+        readable_lineage(data_dir / "log")
         with pytest.raises(StoreDamaged, match="nothing was changed"):
             open_log(data_dir).close()
         assert contents(data_dir / "log") == before, data[offset : offset + HEADER_BYTES].hex()

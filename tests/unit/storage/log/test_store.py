@@ -483,13 +483,13 @@ def test_missing_access_rights_are_reported(tmp_path: Path, monkeypatch: pytest.
 def test_the_history_and_a_snapshots_term_starts_are_there_after_a_restart(tmp_path: Path) -> None:
     log = new_log(tmp_path)
     starts = [TermStart(3, 2, 77, 1)]
-    log.save_history(b"history")
+    log.save_lineage(b"history")
     log.save_term_starts(starts)
-    assert log.history == b"history"
+    assert log.lineage == b"history"
     assert log.term_starts == starts
     log.close()
     log = open_log(tmp_path)
-    assert log.history == b"history"
+    assert log.lineage == b"history"
     assert log.term_starts == starts
     log.close()
 

@@ -1,12 +1,12 @@
-"""Gives each data directory (a *store*) a random id, and detects when the directory has been copied.
+"""Gives each data directory a random id, and detects when the directory has been copied.
 
 A copy lacks the votes and log entries that the original wrote later. Other nodes must not mistake the copy for the
 original, so the two must not share an id.
 
 A copied file gets a new birth (creation) time. The *identity file* records two birth times: its own, and that of the
 *watermark*, a file that is created together with the Raft log. If either differs from the recorded time, the directory
-or its log is a copy. The store then gets a new id, and its old id is added to its *origins*, the list of its earlier
-ids. The same happens if a marker shows that an older copy was put back in place (see `log_marker`).
+or its log is a copy. The directory then gets a new id, and its old id is added to its *origins*, the list of its
+earlier ids. The same happens if a marker shows that an older copy was put back in place (see `log_marker`).
 
 The identity file holds a JSON object. Older raftkv versions write and read only its first three fields:
 
@@ -17,11 +17,11 @@ The identity file holds a JSON object. Older raftkv versions write and read only
     "crc32c"    the checksum of the other fields
 
 The *spare* is a second file with the same content. If the identity file is damaged or gone, the id is read from the
-spare. The store then counts as a copy of the store with that id, because nothing proves any more that it is the
+spare. The directory then counts as a copy of the directory with that id, because nothing proves any more that it is the
 original.
 
 Nothing here reveals that a whole disk was rolled back to a volume or VM snapshot. Only the other nodes can detect that,
-if they remember which log entries this store has acknowledged.
+if they remember which log entries this directory has acknowledged.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
-from raftkv.raft.types import Store, StoreId
+from raftkv.raft.types import DirectoryId, DirectoryIdentity
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
 from raftkv.storage.leveldb.bad_sectors import is_unreadable
@@ -59,10 +59,10 @@ _BTIME_OFFSET = 80  # in struct statx
 class ClaimedIdentity:
     """The identity that `claim` has read from a data directory or assigned to it."""
 
-    store: Store
+    directory_identity: DirectoryIdentity
     """The id of the data directory, and its earlier ids."""
     copied: bool
-    """Whether the store was found to be a copy and was given a new id."""
+    """Whether the directory was found to be a copy and was given a new id."""
     repaired: str | None = None
     """A description of the damage that was found and repaired."""
 
@@ -71,7 +71,7 @@ class ClaimedIdentity:
 class _Saved:
     """The content of an identity file."""
 
-    store: Store
+    directory_identity: DirectoryIdentity
     # The birth times and inode numbers of the identity file and the watermark, as `_traits` returns them.
     traits: list[int]
 
@@ -95,28 +95,32 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
     spare_path = data_dir / SPARE_NAME
     # A restored data directory has no identity yet, and neither has a directory from the first raftkv version.
     if new or not (path.exists() or spare_path.exists() or marked_batches(data_dir)):
-        return ClaimedIdentity(_write(data_dir, watermark, Store(_new_id())), copied=False)
+        return ClaimedIdentity(_write(data_dir, watermark, DirectoryIdentity(_new_id())), copied=False)
     saved = _read(path)
     spare = _read(spare_path)
     if saved is None:
         if spare is None:
             raise StoreDamaged(path, "the file is damaged or missing, and has no usable spare", DAMAGED_STORE_ADVICE)
         repaired = f"{path}: damaged or missing; rebuilt from {SPARE_NAME}, so the directory now counts as a copy"
-        return ClaimedIdentity(assign_new_id(data_dir, watermark, spare.store), copied=True, repaired=repaired)
+        return ClaimedIdentity(
+            assign_new_id(data_dir, watermark, spare.directory_identity), copied=True, repaired=repaired
+        )
     if _is_copy(data_dir, watermark, saved, batch):
-        return ClaimedIdentity(assign_new_id(data_dir, watermark, saved.store), copied=True)
+        return ClaimedIdentity(assign_new_id(data_dir, watermark, saved.directory_identity), copied=True)
     is_spare_damaged = spare is None and spare_path.exists()
     # The identity file and its spare copy differ if an older version of raftkv has written only the identity file, or
     # after a crash between the two writes.
     if saved != spare:
-        _write(data_dir, watermark, saved.store)
-    return ClaimedIdentity(saved.store, copied=False, repaired=f"{spare_path}: rebuilt" if is_spare_damaged else None)
+        _write(data_dir, watermark, saved.directory_identity)
+    return ClaimedIdentity(
+        saved.directory_identity, copied=False, repaired=f"{spare_path}: rebuilt" if is_spare_damaged else None
+    )
 
 
-def original_id(data_dir: Path, watermark: Path, batch: int) -> StoreId:
+def original_id(data_dir: Path, watermark: Path, batch: int) -> DirectoryId:
     """Return the data directory's id if `claim` would keep it, or 0 if it would assign a new one. Change nothing."""
     saved = _read(data_dir / FILE_NAME)
-    return 0 if saved is None or _is_copy(data_dir, watermark, saved, batch) else saved.store.id
+    return 0 if saved is None or _is_copy(data_dir, watermark, saved, batch) else saved.directory_identity.id
 
 
 def _is_copy(data_dir: Path, watermark: Path, saved: _Saved, batch: int) -> bool:
@@ -125,13 +129,13 @@ def _is_copy(data_dir: Path, watermark: Path, saved: _Saved, batch: int) -> bool
     return is_set_back or any(then and now and then != now for then, now in traits)
 
 
-def assign_new_id(data_dir: Path, watermark: Path, store: Store) -> Store:
-    """Durably give a store a new id. Use this if the store is a copy or has lost acknowledged writes."""
+def assign_new_id(data_dir: Path, watermark: Path, directory_identity: DirectoryIdentity) -> DirectoryIdentity:
+    """Durably give a directory a new id. Use this if the directory is a copy or has lost acknowledged writes."""
     # `renewed` adds the old id to `origins`, the list of the data directory's earlier ids.
-    return _write(data_dir, watermark, store.renewed(_new_id()))
+    return _write(data_dir, watermark, directory_identity.renewed(_new_id()))
 
 
-def _new_id() -> StoreId:
+def _new_id() -> DirectoryId:
     return secrets.randbits(63) | 1  # never 0
 
 
@@ -157,12 +161,16 @@ def _read(path: Path) -> _Saved | None:
         fields = dict(json.loads(path.read_bytes()))
         if fields.keys() != _OLD_FIELDS and fields.pop("crc32c") != _checksum(fields):
             return None
-        store = Store(int(fields["store"], 16), tuple([int(origin, 16) for origin in fields["origins"]]))
-        if not all(0 <= store_id < 1 << 64 for store_id in (store.id, *store.origins)):
+        directory_identity = DirectoryIdentity(
+            int(fields["store"], 16), tuple([int(origin, 16) for origin in fields["origins"]])
+        )
+        if not all(
+            0 <= directory_id < 1 << 64 for directory_id in (directory_identity.id, *directory_identity.origins)
+        ):
             return None
         born, watermark_born = fields["born"]
         inode, watermark_inode = fields.get("inodes", (0, 0))
-        return _Saved(store, [*map(int, (born, watermark_born, inode, watermark_inode))])
+        return _Saved(directory_identity, [*map(int, (born, watermark_born, inode, watermark_inode))])
     except (FileNotFoundError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None
     except OSError:
@@ -171,10 +179,13 @@ def _read(path: Path) -> _Saved | None:
         raise
 
 
-def _write(data_dir: Path, watermark: Path, store: Store) -> Store:
+def _write(data_dir: Path, watermark: Path, directory_identity: DirectoryIdentity) -> DirectoryIdentity:
     path = data_dir / FILE_NAME
     temp_path = path.with_suffix(".tmp")
-    fields: dict[str, object] = {"store": f"{store.id:x}", "origins": [f"{origin:x}" for origin in store.origins]}
+    fields: dict[str, object] = {
+        "store": f"{directory_identity.id:x}",
+        "origins": [f"{origin:x}" for origin in directory_identity.origins],
+    }
     for target in (path, data_dir / SPARE_NAME):
         temp_path.unlink(missing_ok=True)
         with temp_path.open("x") as file:
@@ -187,7 +198,7 @@ def _write(data_dir: Path, watermark: Path, store: Store) -> Store:
         # Renaming preserves the birth time and the inode.
         temp_path.rename(target)
         sync_directory(data_dir)
-    return store
+    return directory_identity
 
 
 def birth_time_ns(path: Path) -> int:

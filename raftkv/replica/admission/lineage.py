@@ -1,15 +1,15 @@
-"""`History`: the identity of everything that follows from one bootstrap, restore or recovery.
+"""`Lineage`: the identity of everything that follows from one bootstrap, restore or recovery.
 
-A *history* is a cluster's line of descent from such a beginning. The manual calls it a lineage.
+A *lineage* is a cluster's line of descent from such a beginning.
 
-Two histories may have the same cluster id, member ids, terms and indexes, so Raft cannot tell their entries apart.
+Two lineages may have the same cluster id, member ids, terms and indexes, so Raft cannot tell their entries apart.
 
-The first leader of a history draws its id. Every other node is *bound* to a history by the first message that it takes
+The first leader of a lineage draws its id. Every other node is *bound* to a lineage by the first message that it takes
 from a leader, and stores the id before any entry. Forming a cluster needs the vote of every founder, so the founders
 agree on one id.
 
-Until then a node is *unbound*. With an empty log it may be bound to any history. With a restored state it may be bound
-only to a history that began with the same state.
+Until then a node is *unbound*. With an empty log it may be bound to any lineage. With a restored state it may be bound
+only to a lineage that began with the same state.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LAYOUT = struct.Struct(">QQQQ??")
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class Lineage:
     """A cluster's lineage from one bootstrap, restore or recovery, and one node's own place in that lineage."""
 
     id: int = 0
@@ -47,12 +47,12 @@ class History:
         return _LAYOUT.pack(*astuple(self))
 
     @classmethod
-    def decode(cls, data: bytes) -> History:
+    def decode(cls, data: bytes) -> Lineage:
         if len(data) < _LAYOUT.size:
             raise StateDamaged(f"the log's record of its history has {len(data)} bytes, expected {_LAYOUT.size}")
         return cls(*_LAYOUT.unpack_from(data))
 
-    def excludes(self, other: History) -> bool:
+    def excludes(self, other: Lineage) -> bool:
         """Return whether a node of this lineage and a node of the lineage `other` can never share a log."""
         if self.id and other.id:
             return self.id != other.id
@@ -60,25 +60,25 @@ class History:
         return not is_either_empty and self.origin != other.origin
 
 
-LEGACY = History(LEGACY_ID)
+LEGACY = Lineage(LEGACY_ID)
 
 
-def history_at_start(saved: bytes, log: LogReader, state_hash: int) -> History:
+def lineage_at_start(saved: bytes, log: LogReader, state_hash: int) -> Lineage:
     """Return the lineage of a starting node.
 
     Args:
-        saved: the encoded `History` that is stored with the node's log; empty if there is none.
+        saved: the encoded `Lineage` that is stored with the node's log; empty if there is none.
         log: the node's log.
         state_hash: the rolling hash of the node's state.
     """
     last = log.last_index()
     snapshot = log.snapshot()
-    history = History.decode(saved) if saved else None
+    lineage = Lineage.decode(saved) if saved else None
     if last == 0:
-        return History()
-    if history is not None and last > history.base:
-        return history
+        return Lineage()
+    if lineage is not None and last > lineage.base:
+        return lineage
     if last == snapshot.index and snapshot.conf.founders:
         # The node was restored, and nothing has been appended to its log since.
-        return History(origin=state_hash | 1, base=last)
+        return Lineage(origin=state_hash | 1, base=last)
     return LEGACY

@@ -1,4 +1,4 @@
-"""Admission control: the limits that a request must pass before a node works on it.
+"""The limits that a request must pass before a node works on it.
 
 1. The limit on in-flight requests. A request beyond this limit is rejected.
 2. The caller's rate limits. A request beyond these limits is rejected.
@@ -14,7 +14,7 @@ import asyncio
 import functools
 
 from raftkv._pb.session_pb2 import SessionError
-from raftkv.rpc.budget import Budget
+from raftkv.rpc.budget import IterationBudget
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.auth.access import Caller
 from raftkv.server.environment import Environment
@@ -78,7 +78,7 @@ class RateLimiter:
             await asyncio.sleep(wait_s)
 
 
-class Admission:
+class LoadLimits:
     """One node's limits on client load: on in-flight requests, on rates, and on the work per event-loop iteration."""
 
     def __init__(self, config: NodeConfig, environment: Environment) -> None:
@@ -89,13 +89,13 @@ class Admission:
         self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max, clock, uniform)
         # Reads may use only part of the in-flight limit.
         self.inflight_reads = InflightShare(self.inflight, clock, uniform, kind="inflight_reads")
-        self.intake_budget = Budget(budgets.INTAKE_PER_ITERATION)
+        self.intake_budget = IterationBudget(budgets.INTAKE_PER_ITERATION)
         """Limits how many requests from session streams are checked against the in-flight and rate limits in one
         event-loop iteration. A *session stream* is the gRPC stream over which raftkv's SDK sends its requests.
         """
-        self.write_budget = Budget(budgets.WRITES_PER_ITERATION)
-        self.read_budget = Budget(budgets.READS_PER_ITERATION)
-        self.watch_budget = Budget(budgets.WATCHES_PER_ITERATION)
+        self.write_budget = IterationBudget(budgets.WRITES_PER_ITERATION)
+        self.read_budget = IterationBudget(budgets.READS_PER_ITERATION)
+        self.watch_budget = IterationBudget(budgets.WATCHES_PER_ITERATION)
 
 
 def to_session_error(error_status: ErrorStatus) -> SessionError:

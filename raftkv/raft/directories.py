@@ -1,31 +1,35 @@
 """Decides which votes and acknowledgements count, based on the sender's data directory.
 
-A *store* is a data directory, identified by a random id. Votes and acknowledgements are promises that are saved in the
-store. A node whose data directory was emptied, or replaced by an older copy, has forgotten its promises, so its replies
-must not count. The conf state (the cluster membership) records the store of each voter; that store is *on record*.
-The manual calls it a registered data directory. Votes and acknowledgements from any other store are ignored.
+Each data directory is identified by a random id. Votes and acknowledgements are promises that are saved in the
+directory. A node whose data directory was emptied, or replaced by an older copy, has forgotten its promises, so its
+replies must not count. The conf state (the cluster membership) records the directory of each voter; that directory is
+*on record*. The manual calls it a registered data directory. Votes and acknowledgements from any other directory are
+ignored.
 
 A disk that is rolled back as a whole keeps its id. So each node remembers the acknowledged position of each other
-store: the term and the log index that it has seen the store reach. That position is the store's *promise* (`Promise`).
-When two nodes connect, each sends the other the promise that it remembers for the other's store. A store that falls
-short of a promise is *lost*. The node with a lost store is not admitted until it has given the store a new id.
+directory: the term and the log index that it has seen the directory reach. That position is the directory's *promise*
+(`Promise`). When two nodes connect, each sends the other the promise that it remembers for the other's directory. A
+directory that falls short of a promise is *lost*. The node with a lost directory is not admitted until it has given the
+directory a new id.
 
-To see why this is safe, treat each (node, store) pair as a separate server in Raft's safety proof. A lost store is then
-a permanently failed server. The same node with a different store is a new server. Like any new server, the node joins
-as a learner and catches up. When it is promoted, its new store goes on record.
+To see why this is safe, treat each (node, directory) pair as a separate server in Raft's safety proof. A lost directory
+is then a permanently failed server. The same node with a different directory is a new server. Like any new server, the
+node joins as a learner and catches up. When it is promoted, its new directory goes on record.
 
-A node whose store is not on record still receives the log, serves reads, and may be asked for its vote.
+A node whose directory is not on record still receives the log, serves reads, and may be asked for its vote.
 
-A node checks the sender's store when it receives a reply, but not when it receives a request. A node that was offline
-may have outdated records. A check of requests could make it reject a legitimate leader or candidate (Ongaro 4.1).
+A node checks the sender's directory when it receives a reply, but not when it receives a request. A node that was
+offline may have outdated records. A check of requests could make it reject a legitimate leader or candidate (Ongaro
+4.1).
 
-A node that finds its store to be a copy gives the store a new id. So when a whole cluster is copied to new disks, too
-few stores are on record to form a majority. The voters may then still elect a leader, on two conditions: the vote is
-unanimous, and each voter uses its recorded store or a copy of that store. Such an election is called a *cloned-cluster
-election*. Since every voter takes part, the leader has every entry that still exists on any voter's disk. The leader
-records the new stores in an entry that all voters must acknowledge. Until then, `Raft.cloned_election` is True on the
-leader, which takes no proposals. The copies may be older than the originals, so the entry also carries
-`Raft.cloned_election_context`, which makes the state machine skip revisions and ids that the originals may have used.
+A node that finds its directory to be a copy gives the directory a new id. So when a whole cluster is copied to new
+disks, too few directories are on record to form a majority. The voters may then still elect a leader, on two
+conditions: the vote is unanimous, and each voter uses its recorded directory or a copy of that directory. Such an
+election is called a *cloned-cluster election*. Since every voter takes part, the leader has every entry that still
+exists on any voter's disk. The leader records the new directories in an entry that all voters must acknowledge. Until
+then, `Raft.cloned_election` is True on the leader, which takes no proposals. The copies may be older than the
+originals, so the entry also carries `Raft.cloned_election_context`, which makes the state machine skip revisions and
+ids that the originals may have used.
 
 `docs/internals/membership.md` has the full argument, including how a cluster is formed.
 """
@@ -39,18 +43,18 @@ from raftkv.raft import conf_changes, quorum
 from raftkv.raft.progress import Inflights, Progress
 from raftkv.raft.quorum import VoteResult
 from raftkv.raft.types import (
-    UNKNOWN_STORE,
+    UNKNOWN_DIRECTORY,
     ConfChange,
     ConfChangeKind,
     ConfState,
+    DirectoryId,
+    DirectoryIdentity,
+    DirectoryRecord,
     EntryKind,
     Index,
     NodeId,
     Promise,
     Role,
-    Store,
-    StoreId,
-    StoreRecord,
     Term,
 )
 
@@ -58,40 +62,40 @@ if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 
-def is_on_record(raft: Raft, node: NodeId, store: Store) -> bool:
-    """Return whether votes and acknowledgements of `node` count if it uses `store`."""
-    if not raft.store_records:
+def is_on_record(raft: Raft, node: NodeId, directory: DirectoryIdentity) -> bool:
+    """Return whether votes and acknowledgements of `node` count if it uses `directory`."""
+    if not raft.directory_records:
         # The cluster is still being formed, or was formed by an older raftkv version.
         return True
-    record = raft.store_records.get(node)
-    return record is not None and record.store == store.id
+    record = raft.directory_records.get(node)
+    return record is not None and record.directory == directory.id
 
 
-def is_recorded_or_copy(raft: Raft, node: NodeId, store: Store) -> bool:
-    """Return whether `store` is the registered data directory of `node`, or a copy of that directory."""
-    record = raft.store_records.get(node)
-    return record is not None and _descends_from(store, record.store)
+def is_recorded_or_copy(raft: Raft, node: NodeId, directory: DirectoryIdentity) -> bool:
+    """Return whether `directory` is the registered data directory of `node`, or a copy of that directory."""
+    record = raft.directory_records.get(node)
+    return record is not None and _descends_from(directory, record.directory)
 
 
-def _descends_from(store: Store, origin: StoreId) -> bool:
-    """Return whether `origin` is the id of `store`, or one of its earlier ids (`store.origins`)."""
-    return origin in (store.id, *store.origins)
+def _descends_from(directory: DirectoryIdentity, origin: DirectoryId) -> bool:
+    """Return whether `origin` is the id of `directory`, or one of its earlier ids (`directory.origins`)."""
+    return origin in (directory.id, *directory.origins)
 
 
 def conf_changed(raft: Raft) -> None:
     """Recompute which members use their registered data directories, after the conf state has changed."""
-    raft.store_records = {record.node: record for record in raft.conf.stores}
-    raft.on_record = is_on_record(raft, raft.node_id, raft.store)
+    raft.directory_records = {record.node: record for record in raft.conf.directories}
+    raft.on_record = is_on_record(raft, raft.node_id, raft.directory)
     if raft.on_record:
         # A cluster that was copied to new disks returns to the usual quorum rules once the data directories of all
         # voters are registered.
         raft.cloned_election = raft.cloned_election and not all(
-            is_on_record(raft, peer, progress.store)
+            is_on_record(raft, peer, progress.directory)
             for peer, progress in raft.progress.items()
             if raft.conf.is_voter(peer)
         )
     for peer, progress in raft.progress.items():
-        progress.on_record = is_on_record(raft, peer, progress.store)
+        progress.on_record = is_on_record(raft, peer, progress.directory)
 
 
 def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
@@ -103,24 +107,24 @@ def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
     if raft.role is not Role.LEADER or progress is None:
         return None
     # This is the data directory from which the reply comes.
-    store = raft.sender_store
-    if progress.store != store:
-        if progress.store == UNKNOWN_STORE:
-            progress.store = store
-            progress.on_record = is_on_record(raft, sender, store)
+    directory = raft.sender_directory
+    if progress.directory != directory:
+        if progress.directory == UNKNOWN_DIRECTORY:
+            progress.directory = directory
+            progress.on_record = is_on_record(raft, sender, directory)
         else:
-            progress = reset_progress(raft, sender, store)
+            progress = reset_progress(raft, sender, directory)
     return progress
 
 
-def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
+def reset_progress(raft: Raft, peer: NodeId, directory: DirectoryIdentity) -> Progress:
     """Reset and return the progress of `peer`, which has switched to another data directory or has lost entries."""
     remember_progress(raft, raft.progress[peer])
     config = raft.config
     inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
     progress = Progress(next_index=raft.log.last + 1, tick=raft.now, inflights=inflights)
-    progress.store = store
-    progress.on_record = is_on_record(raft, peer, store)
+    progress.directory = directory
+    progress.on_record = is_on_record(raft, peer, directory)
     raft.progress[peer] = progress
     # Send appends with the next Ready.
     raft.append_due = True
@@ -145,7 +149,7 @@ def value_reached_by_quorum(raft: Raft, own: int, values: Mapping[NodeId, int]) 
     quorum_value = quorum.value_reached_by_quorum(raft.conf, counted_values)
     if raft.cloned_election:
         voter_values = [
-            value if is_recorded_or_copy(raft, peer, raft.progress[peer].store) else 0
+            value if is_recorded_or_copy(raft, peer, raft.progress[peer].directory) else 0
             for peer, value in values.items()
             if raft.conf.is_voter(peer)
         ]
@@ -158,7 +162,7 @@ def vote_result(raft: Raft) -> tuple[VoteResult, bool]:
     copied data directories.
     """
     candidacy = raft.candidacy
-    if raft.store_records:
+    if raft.directory_records:
         result, cloned_election = _result_on_record(raft, raft.conf, on_record=raft.on_record)
     else:
         result = quorum.vote_result(raft.conf, candidacy.votes)
@@ -184,12 +188,12 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
             elect this node.
     """
     votes = raft.candidacy.votes
-    voter_stores = raft.candidacy.stores
-    records = {record.node: record.store for record in conf.stores}
+    voter_directories = raft.candidacy.directories
+    records = {record.node: record.directory for record in conf.directories}
     result = VoteResult.PENDING
     if on_record:
         counted_votes = {
-            voter: granted for voter, granted in votes.items() if records.get(voter) == voter_stores[voter].id
+            voter: granted for voter, granted in votes.items() if records.get(voter) == voter_directories[voter].id
         }
         result = quorum.vote_result(conf, counted_votes)
     if result is not VoteResult.WON:
@@ -197,7 +201,7 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
             voter: granted
             for voter, granted in votes.items()
             # For a voter without a record, the lookup gives the id 0, which stands for an unknown data directory.
-            if _descends_from(voter_stores[voter], records.get(voter, 0))
+            if _descends_from(voter_directories[voter], records.get(voter, 0))
         }
         # `outgoing` holds the old voters during joint consensus.
         if quorum.unanimous({*conf.voters, *conf.outgoing}, votes_including_copies) is VoteResult.WON:
@@ -213,7 +217,7 @@ def uncommitted_conf(raft: Raft) -> ConfState | None:
     could win with the vote of a data directory that has been replaced.
     """
     log = raft.log
-    records = raft.store_records
+    records = raft.directory_records
     next_index = log.commit + 1
     while next_index <= log.last:
         entries = log.slice(next_index, log.last + 1, bytes_max=1 << 20)
@@ -223,36 +227,43 @@ def uncommitted_conf(raft: Raft) -> ConfState | None:
             new_conf = conf_changes.conf_after_entry(raft.conf, entry) if entry.kind is EntryKind.CONF_CHANGE else None
             if new_conf is None:
                 continue
-            if any(not records or records.get(record.node, record).store != record.store for record in new_conf.stores):
+            if any(
+                not records or records.get(record.node, record).directory != record.directory
+                for record in new_conf.directories
+            ):
                 return new_conf
         next_index += len(entries)
     return None
 
 
-def records_for_change(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...]:
+def records_for_change(raft: Raft, change: ConfChange) -> tuple[DirectoryRecord, ...]:
     """Return the records of data directories to attach to `change`: one per voter and per promoted learner."""
     nodes = {*raft.conf.voters, *(node for kind, node in change.changes if kind is ConfChangeKind.ADD_VOTER)}
     return tuple([record for node in sorted(nodes) if (record := current_record(raft, node)) is not None])
 
 
-def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
+def current_record(raft: Raft, node: NodeId) -> DirectoryRecord | None:
     """Return the leader's up-to-date record of the data directory of `node`, or None if the directory is unknown.
 
     A record consists of the node's id, the directory's id, and the last committed index known to be durable in that
     directory. Later entries do not count, because another leader may remove them before the record is committed.
     """
     if node == raft.node_id:
-        return StoreRecord(node, raft.store.id, min(raft.log.stable, raft.log.commit)) if raft.store.id else None
+        return (
+            DirectoryRecord(node, raft.directory.id, min(raft.log.stable, raft.log.commit))
+            if raft.directory.id
+            else None
+        )
     progress = raft.progress.get(node)
-    if progress is None or not progress.store.id:
+    if progress is None or not progress.directory.id:
         return None
-    return StoreRecord(node, progress.store.id, min(progress.match, raft.log.commit))
+    return DirectoryRecord(node, progress.directory.id, min(progress.match, raft.log.commit))
 
 
-def remember_promise(raft: Raft, store: StoreId, term: Term, last: Index) -> None:
-    """Remember that the data directory `store` has durably reached `term` and the committed entries up to `last`."""
-    known = raft.promises.get(store, Promise())
-    raft.promises[store] = Promise(store, max(known.term, term), max(known.last, last))
+def remember_promise(raft: Raft, directory: DirectoryId, term: Term, last: Index) -> None:
+    """Remember that `directory` has durably reached `term` and the committed entries up to `last`."""
+    known = raft.promises.get(directory, Promise())
+    raft.promises[directory] = Promise(directory, max(known.term, term), max(known.last, last))
 
 
 def remember_progress(raft: Raft, progress: Progress) -> None:
@@ -261,30 +272,32 @@ def remember_progress(raft: Raft, progress: Progress) -> None:
     Only committed entries count, because a later leader may truncate the others.
     """
     if progress.match:
-        remember_promise(raft, progress.store.id, raft.term, min(progress.match, raft.log.commit))
+        remember_promise(raft, progress.directory.id, raft.term, min(progress.match, raft.log.commit))
 
 
 def promise_of(raft: Raft, peer: NodeId) -> Promise:
     """Return the registered data directory of `peer`, with the term and log index that it is known to have reached.
 
-    If `peer` has no registered data directory, the result has the store id 0.
+    If `peer` has no registered data directory, the result has the directory id 0.
     """
-    record = raft.store_records.get(peer)
+    record = raft.directory_records.get(peer)
     if record is None:
         return Promise()
     if peer in raft.progress:
         remember_progress(raft, raft.progress[peer])
-    remember_promise(raft, record.store, 0, record.last)
-    return raft.promises[record.store]
+    remember_promise(raft, record.directory, 0, record.last)
+    return raft.promises[record.directory]
 
 
-def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Index, *, blank: bool) -> None:
+def peer_connected(
+    raft: Raft, peer: NodeId, directory: DirectoryIdentity, term: Term, last: Index, *, blank: bool
+) -> None:
     """Check whether a newly connected peer needs a snapshot or lacks entries that it had acknowledged.
 
-    `store`, `term` and `last` (the last durable index) are reported by the peer. `blank` means that the peer is joining
-    without knowing the cluster's initial conf state.
+    `directory`, `term` and `last` (the last durable index) are reported by the peer. `blank` means that the peer is
+    joining without knowing the cluster's initial conf state.
     """
-    if not store.id:
+    if not directory.id:
         # The peer runs an older version, which does not identify its data directory.
         return
     # A peer can replay the log from index 1 only if its initial conf state equals the cluster's. If a peer starts with
@@ -293,15 +306,15 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     # In such a cluster, a peer with an empty log therefore needs a snapshot.
     formed_by_older_version = raft.log.first == 1 and raft.log.commit and not raft.conf_at(0).founders
     if blank or (last == 0 and formed_by_older_version):
-        raft.stores_needing_snapshot.add(store.id)
+        raft.directories_needing_snapshot.add(directory.id)
     else:
-        raft.stores_needing_snapshot.discard(store.id)
+        raft.directories_needing_snapshot.discard(directory.id)
     progress = raft.progress.get(peer)
     if progress is None:
         return
     # A peer that reports fewer entries than it has acknowledged has its progress reset. A peer in a later term is
     # exempt, because it may have truncated uncommitted entries for a newer leader. The peer's report may also be an old
     # one that was delayed. The reset is then unnecessary, but costs only one probe.
-    lacks_entries = progress.store.id == store.id and term <= raft.term and last < progress.match
-    if lacks_entries or progress.store.id not in (0, store.id):
-        reset_progress(raft, peer, store)
+    lacks_entries = progress.directory.id == directory.id and term <= raft.term and last < progress.match
+    if lacks_entries or progress.directory.id not in (0, directory.id):
+        reset_progress(raft, peer, directory)

@@ -2,8 +2,8 @@
 
 Its identity file holds a random id, and the birth times of itself and of the log's watermark, for which the file `mark`
 stands here. Copying changes those times. A copy gets a new id, and lists its earlier ids, newest first, in `origins`. A
-second file, the *spare*, repeats the identity. If the identity file is damaged, the store counts as a copy of the store
-that the spare names.
+second file, the *spare*, repeats the identity. If the identity file is damaged, the directory counts as a copy of the
+directory that the spare names.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.raft.types import Store
-from raftkv.storage import store_identity
-from raftkv.storage.store_identity import assign_new_id, birth_time_ns, claim
+from raftkv.raft.types import DirectoryIdentity
+from raftkv.storage import identity_file
+from raftkv.storage.identity_file import assign_new_id, birth_time_ns, claim
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def directory(tmp_path: Path) -> Path:
     return made
 
 
-def claimed(directory: Path, *, new: bool = False) -> store_identity.ClaimedIdentity:
+def claimed(directory: Path, *, new: bool = False) -> identity_file.ClaimedIdentity:
     """Read the directory's identity as a starting node does. `new` says that the log has just been created.
 
     `batch` is the number of the log's last write, and 0 stands for a log without any.
@@ -41,8 +41,8 @@ def claimed(directory: Path, *, new: bool = False) -> store_identity.ClaimedIden
 
 def test_a_store_keeps_its_identity(directory: Path) -> None:
     first = claimed(directory, new=True)
-    assert first.store.id
-    assert first.store.origins == ()
+    assert first.directory_identity.id
+    assert first.directory_identity.origins == ()
     (directory / "mark").write_bytes(b"written again in place")
     assert claimed(directory) == first
 
@@ -60,9 +60,9 @@ def test_a_copy_is_another_store_and_remembers_which_it_was(directory: Path) -> 
     shutil.copytree(directory, copy)
     second = claimed(copy)
     assert second.copied
-    assert second.store.id != first.store.id
-    assert second.store.origins == (first.store.id,)
-    assert claimed(copy).store == second.store
+    assert second.directory_identity.id != first.directory_identity.id
+    assert second.directory_identity.origins == (first.directory_identity.id,)
+    assert claimed(copy).directory_identity == second.directory_identity
     assert not claimed(copy).copied
     assert claimed(directory) == first
 
@@ -72,7 +72,7 @@ def test_a_copied_log_gives_the_store_a_new_id(directory: Path) -> None:
     content = (directory / "mark").read_bytes()
     (directory / "mark").unlink()
     (directory / "mark").write_bytes(content)
-    assert claimed(directory).store.origins == (first.store.id,)
+    assert claimed(directory).directory_identity.origins == (first.directory_identity.id,)
 
 
 @pytest.mark.parametrize(
@@ -88,59 +88,59 @@ def test_a_copied_log_gives_the_store_a_new_id(directory: Path) -> None:
 )
 def test_an_unreadable_identity_is_rebuilt_from_its_spare(directory: Path, content: bytes | None) -> None:
     first = claimed(directory, new=True)
-    path = directory / store_identity.FILE_NAME
+    path = directory / identity_file.FILE_NAME
     path.unlink()
     if content is not None:
         path.write_bytes(content)
     second = claimed(directory)
     assert second.copied
     assert second.repaired
-    assert second.store.origins == (first.store.id,)
+    assert second.directory_identity.origins == (first.directory_identity.id,)
 
 
 def test_no_flipped_bit_changes_the_identity_in_silence(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first = claimed(directory, new=True).store
+    first = claimed(directory, new=True).directory_identity
     # Without a new id, the files are not rewritten, so each round starts from the same ones.
-    monkeypatch.setattr(store_identity, "assign_new_id", lambda _, __, store: store)
-    path = directory / store_identity.FILE_NAME
+    monkeypatch.setattr(identity_file, "assign_new_id", lambda _, __, directory_identity: directory_identity)
+    path = directory / identity_file.FILE_NAME
     content = path.read_bytes()
     for offset, bit in itertools.product(range(len(content)), range(8)):
         with path.open("r+b") as file:
             file.write(content[:offset] + bytes((content[offset] ^ 1 << bit,)) + content[offset + 1 :])
         found = claimed(directory)
-        assert found.store == first
+        assert found.directory_identity == first
         assert found.repaired
 
 
 def test_a_damaged_spare_is_rebuilt(directory: Path) -> None:
     first = claimed(directory, new=True)
-    (directory / store_identity.SPARE_NAME).write_bytes(b"{")
+    (directory / identity_file.SPARE_NAME).write_bytes(b"{")
     second = claimed(directory)
-    assert second.store == first.store
+    assert second.directory_identity == first.directory_identity
     assert second.copied is False
     assert bool(second.repaired) is True
     assert claimed(directory) == first
 
 
 def test_the_file_of_an_older_version_gets_a_checksum_and_a_spare(directory: Path) -> None:
-    path = directory / store_identity.FILE_NAME
+    path = directory / identity_file.FILE_NAME
     path.touch()
     born = [birth_time_ns(path), birth_time_ns(directory / "mark")]
     path.write_text(json.dumps({"store": "b", "origins": ["a"], "born": born}))
-    assert claimed(directory) == store_identity.ClaimedIdentity(Store(0xB, (0xA,)), copied=False)
+    assert claimed(directory) == identity_file.ClaimedIdentity(DirectoryIdentity(0xB, (0xA,)), copied=False)
     written = json.loads(path.read_text())
     assert written["store"] == "b"
     assert written["origins"] == ["a"]
     assert written["born"] == [birth_time_ns(path), born[1]]
     # The checksum now reveals a changed id, and the spare supplies the right one.
     path.write_text(path.read_text().replace('"b"', '"c"'))
-    assert claimed(directory).store.origins == (0xB, 0xA)
+    assert claimed(directory).directory_identity.origins == (0xB, 0xA)
 
 
 def test_on_macos_a_copy_with_the_same_birth_times_is_noticed(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Copy tools preserve birth times on macOS, so the inode numbers are compared too."""
-    monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="darwin"))
-    monkeypatch.setattr(store_identity, "birth_time_ns", lambda _: 1)
+    monkeypatch.setattr(identity_file, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(identity_file, "birth_time_ns", lambda _: 1)
     first = claimed(directory, new=True)
     assert claimed(directory) == first
     assert claimed(shutil.copytree(directory, directory.with_name("copy"))).copied
@@ -148,20 +148,20 @@ def test_on_macos_a_copy_with_the_same_birth_times_is_noticed(directory: Path, m
 
 def test_a_new_log_does_not_inherit_the_identity_of_the_old_one(directory: Path) -> None:
     first = claimed(directory, new=True)
-    assert claimed(directory, new=True).store.id != first.store.id
+    assert claimed(directory, new=True).directory_identity.id != first.directory_identity.id
 
 
 def test_a_store_that_lost_something_is_another_one(directory: Path) -> None:
-    """A node calls `assign_new_id` when it learns that its store lacks acknowledged writes. The new id is durable."""
-    first = claimed(directory, new=True).store
+    """A node calls `assign_new_id` when its directory lacks acknowledged writes. The new id is durable."""
+    first = claimed(directory, new=True).directory_identity
     second = assign_new_id(directory, directory / "mark", first)
     assert second.origins == (first.id,)
-    assert claimed(directory).store == second
+    assert claimed(directory).directory_identity == second
 
 
 def test_without_times_of_birth_a_copy_passes(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_identity, "birth_time_ns", lambda _: 0)
-    monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(identity_file, "birth_time_ns", lambda _: 0)
+    monkeypatch.setattr(identity_file, "sys", SimpleNamespace(platform="linux"))
     first = claimed(directory, new=True)
     copy = directory.with_name("copy")
     shutil.copytree(directory, copy)
@@ -169,6 +169,6 @@ def test_without_times_of_birth_a_copy_passes(directory: Path, monkeypatch: pyte
 
 
 def test_on_macos_a_missing_watermark_is_unknown_rather_than_an_error(tmp_path, monkeypatch):
-    monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(identity_file, "sys", SimpleNamespace(platform="darwin"))
     # The traits are two birth times and two inode numbers. Every second one is the watermark's, and 0 means unknown.
-    assert store_identity._traits(tmp_path, tmp_path / "missing")[1::2] == [0, 0]
+    assert identity_file._traits(tmp_path, tmp_path / "missing")[1::2] == [0, 0]

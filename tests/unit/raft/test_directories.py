@@ -1,16 +1,18 @@
-"""A voter is identified by its *store*, the ID of its disk. Votes and acknowledgements from another store do not count.
+"""A voter is identified by the ID of its data directory. Votes and acknowledgements from another directory do not
+count.
 
-The membership keeps each voter's store *on record*, with an index that the store is known to have reached. `lose_disk`
-restarts a node with an empty disk and a new store. `put_back(copy)` restarts it with an earlier copy of its disk. The
-node notices that and takes a new store, unless the old store is passed too, which stands for a rollback of the whole
-volume. To detect that case, each node remembers a *promise* for each peer: the term and the committed index that it has
-seen the peer's store reach. A peer states its term and last index when it connects (`greet`).
+The membership keeps each voter's directory *on record*, with an index that the directory is known to have reached.
+`lose_disk` restarts a node with an empty disk and a new directory. `put_back(copy)` restarts it with an earlier copy of
+its disk. The node notices that and takes a new directory, unless the old directory is passed too, which stands for a
+rollback of the whole volume. To detect that case, each node remembers a *promise* for each peer: the term and the
+committed index that it has seen the peer's directory reach. A peer states its term and last index when it connects
+(`greet`).
 
 `Cluster(n)` has the real Raft nodes 1 to n, with disks and a network in memory. `settle` completes all writes and
 delivers all messages without letting time pass, and `tick`, `elect` and `propose` end with it. With the default
 settings, `FAST`, a heartbeat is due on every tick, and the election timeout is 10 ticks. `recorded()` is such a cluster
-of three, led by node 1. It has committed the command "first", and has the data directory (*store*) of each voter on
-record. The `data` of a node lists the commands that it has applied. `Store(77)` is on nobody's record.
+of three, led by node 1. It has committed the command "first", and has the data directory of each voter on
+record. The `data` of a node lists the commands that it has applied. `DirectoryIdentity(77)` is on nobody's record.
 """
 
 from __future__ import annotations
@@ -23,19 +25,28 @@ import pytest
 from raftkv.raft.core import Raft
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Append, PreVoteReply, VoteReply
-from raftkv.raft.types import UNKNOWN_STORE, ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Role, Store
+from raftkv.raft.types import (
+    UNKNOWN_DIRECTORY,
+    ConfChange,
+    ConfChangeKind,
+    ConfState,
+    DirectoryIdentity,
+    Entry,
+    EntryKind,
+    Role,
+)
 from tests.unit.raft.harness import FAST, Cluster, FakeDisk, SteppedRaft, recorded
 
 JOIN = ConfChangeKind.JOIN
 
 
-def stores(node: SteppedRaft) -> dict[int, int]:
-    """Return the store that `node` has on record for each voter."""
-    return {record.node: record.store for record in node.raft.conf.stores}
+def directories(node: SteppedRaft) -> dict[int, int]:
+    """Return the directory that `node` has on record for each voter."""
+    return {record.node: record.directory for record in node.raft.conf.directories}
 
 
 def readmit(cluster: Cluster, node: int) -> None:
-    """Make a member a learner that is promoted with its present store once it has caught up, as an operator would."""
+    """Make a member a learner that is promoted with its present directory once it has caught up."""
     leader = cluster.leader()
     assert leader is not None
     leader.raft.propose_conf_change(ConfChange(((JOIN, node),)))
@@ -43,9 +54,9 @@ def readmit(cluster: Cluster, node: int) -> None:
 
 
 def falls_short(cluster: Cluster, node: int, *, of: int) -> bool:
-    """Return whether the store of `node` lacks something that the node `of` has seen there."""
+    """Return whether the directory of `node` lacks something that the node `of` has seen there."""
     raft = cluster[node].raft
-    return cluster[of].raft.promise_of(node).is_broken_by(raft.store, raft.term, raft.log.durable)
+    return cluster[of].raft.promise_of(node).is_broken_by(raft.directory, raft.term, raft.log.durable)
 
 
 def forget_last_commit(node: SteppedRaft) -> None:
@@ -103,12 +114,12 @@ class TestVotes:
         cluster.isolate(2)
         cluster.tick(30)
         assert node.role is Role.PRE_CANDIDATE
-        other = Store(77)
+        other = DirectoryIdentity(77)
         for peer in (1, 3):
             node.raft.step(peer, PreVoteReply(node.raft.term, False), other)
         assert node.role is Role.PRE_CANDIDATE
         for peer in (1, 3):
-            node.raft.step(peer, PreVoteReply(node.raft.term, False), cluster[peer].store)
+            node.raft.step(peer, PreVoteReply(node.raft.term, False), cluster[peer].directory)
         assert node.role is Role.FOLLOWER
 
     def test_a_vote_of_another_store_is_replaced_by_that_of_the_recorded_one(self) -> None:
@@ -116,12 +127,12 @@ class TestVotes:
         node = cluster[2]
         cluster.isolate(2)
         cluster.tick(30)
-        node.raft.step(1, PreVoteReply(node.raft.term + 1, True), cluster[1].store)
+        node.raft.step(1, PreVoteReply(node.raft.term + 1, True), cluster[1].directory)
         cluster.work()
         assert node.role is Role.CANDIDATE
-        node.raft.step(1, VoteReply(node.raft.term, True), Store(77))
+        node.raft.step(1, VoteReply(node.raft.term, True), DirectoryIdentity(77))
         assert node.role is Role.CANDIDATE
-        node.raft.step(1, VoteReply(node.raft.term, True), cluster[1].store)
+        node.raft.step(1, VoteReply(node.raft.term, True), cluster[1].directory)
         assert node.role is Role.LEADER
 
 
@@ -166,7 +177,7 @@ class TestComingBack:
         cluster[2].lose_disk()
         cluster.tick(2)
         readmit(cluster, 2)
-        assert all(stores(node)[2] == cluster[2].store.id for node in cluster)
+        assert all(directories(node)[2] == cluster[2].directory.id for node in cluster)
         cluster[3].crash()
         cluster.propose("x")
         assert cluster[1].data == [b"first", b"x"]
@@ -192,17 +203,17 @@ class TestComingBack:
 
     def test_a_voter_cannot_change_its_store_by_being_added_again(self) -> None:
         cluster = recorded()
-        known = stores(cluster[1])
+        known = directories(cluster[1])
         cluster[2].lose_disk()
         cluster.tick(2)
         cluster[1].raft.propose_conf_change(ConfChange(((ConfChangeKind.ADD_VOTER, 2),)))
         cluster.tick(3)
-        assert stores(cluster[1]) == known
+        assert directories(cluster[1]) == known
 
     def test_a_node_that_was_away_uses_the_old_record_without_harm(self) -> None:
-        """Node 3 has the old store of the readmitted node 2 on record, but still votes for it, and so gets "x"."""
+        """Node 3 has the old directory of the readmitted node 2 on record, but still votes for it, and so gets "x"."""
         cluster = recorded()
-        old = stores(cluster[3])
+        old = directories(cluster[3])
         cluster[3].compact()
         cluster[2].lose_disk()
         cluster.tick(2)
@@ -210,13 +221,13 @@ class TestComingBack:
         # The restart takes node 3 back to its snapshot, and it applies nothing until it has voted.
         cluster[3].slow_apply = True
         cluster[3].restart()
-        assert stores(cluster[3]) == old
+        assert directories(cluster[3]) == old
         cluster.cut([1, 2], [3])
         cluster.propose("x")
         cluster[1].crash()
         cluster.heal()
         assert cluster.wait_leader().id == 2
-        assert stores(cluster[3]) == old
+        assert directories(cluster[3]) == old
         cluster[3].slow_apply = False
         cluster.tick(3)
         assert cluster[3].data == [b"first", b"x"]
@@ -226,11 +237,11 @@ class TestSetBack:
     """A disk was set back as a whole, so the node itself does not notice."""
 
     def test_the_leader_remembers_what_it_had_even_when_it_has_caught_up(self) -> None:
-        """Node 1 keeps the promise of node 2's store, although that node catches up and node 1 stops leading."""
+        """Node 1 keeps the promise of node 2's directory, although that node catches up and node 1 stops leading."""
         cluster = recorded()
         copy = cluster[2].copy_disk()
         index = cluster.propose("x")
-        cluster[2].put_back(copy, cluster[2].store)
+        cluster[2].put_back(copy, cluster[2].directory)
         assert falls_short(cluster, 2, of=1)
         cluster[2].greet(1)
         cluster.elect(3)
@@ -245,7 +256,7 @@ class TestSetBack:
         cluster.cut([1, 2], [3, 4, 5])
         index = cluster.propose("x")
         assert cluster[1].raft.progress[2].match == index
-        cluster[2].put_back(copy, cluster[2].store)
+        cluster[2].put_back(copy, cluster[2].directory)
         assert not falls_short(cluster, 2, of=1)
         cluster[2].greet(1)
         assert cluster[1].raft.progress[2].match == 0
@@ -255,41 +266,41 @@ class TestSetBack:
         the rollback too.
         """
         cluster = recorded(config=replace(FAST, store_record_interval_entries=5))
-        before = cluster[1].raft.store_records
+        before = cluster[1].raft.directory_records
         copy = cluster[2].copy_disk()
         for number in range(6):
             cluster.propose(f"{number}")
         cluster.tick(3)
-        renewed = cluster[1].raft.store_records
-        assert {node: record.store for node, record in renewed.items()} == stores(cluster[2])
+        renewed = cluster[1].raft.directory_records
+        assert {node: record.directory for node, record in renewed.items()} == directories(cluster[2])
         assert all(renewed[node].last >= before[node].last + 5 for node in before)
         cluster[1].crash()
-        cluster[2].put_back(copy, cluster[2].store)
+        cluster[2].put_back(copy, cluster[2].directory)
         assert falls_short(cluster, 2, of=3)
 
     def test_the_renewed_record_leaves_out_another_store(self) -> None:
         cluster = recorded(config=replace(FAST, store_record_interval_entries=5))
-        before = cluster[1].raft.store_records[2]
+        before = cluster[1].raft.directory_records[2]
         cluster[2].lose_disk()
         for number in range(6):
             cluster.propose(f"{number}")
         cluster.tick(3)
-        assert cluster[1].raft.store_records[2] == before
-        assert cluster[1].raft.store_records[3].last > before.last
+        assert cluster[1].raft.directory_records[2] == before
+        assert cluster[1].raft.directory_records[3].last > before.last
 
     def test_also_by_an_earlier_term(self) -> None:
-        """A store that is back in an earlier term breaks its promise, even with a log as long as 99 entries."""
+        """A directory that is back in an earlier term breaks its promise, even with a log as long as 99 entries."""
         cluster = recorded()
         copy = cluster[2].copy_disk()
         cluster.elect(3)
-        cluster[2].put_back(copy, cluster[2].store)
-        assert cluster[3].raft.promise_of(2).is_broken_by(cluster[2].store, cluster[2].raft.term, 99)
+        cluster[2].put_back(copy, cluster[2].directory)
+        assert cluster[3].raft.promise_of(2).is_broken_by(cluster[2].directory, cluster[2].raft.term, 99)
 
     def test_a_follower_remembers_the_term_of_its_leader(self) -> None:
         cluster = recorded()
         copy = cluster[3].copy_disk()
         cluster.elect(3)
-        cluster[3].put_back(copy, cluster[3].store)
+        cluster[3].put_back(copy, cluster[3].directory)
         assert falls_short(cluster, 3, of=2)
 
     def test_no_leader_is_elected_without_an_entry_that_a_peer_reports_as_committed(self) -> None:
@@ -298,7 +309,7 @@ class TestSetBack:
         cluster[3].crash()
         index = cluster.propose("x")
         cluster[1].crash()
-        cluster[2].put_back(copy, cluster[2].store)
+        cluster[2].put_back(copy, cluster[2].directory)
         cluster[3].restart()
         # `commit_floor` is the (term, index) of the newest entry that a connected peer has reported as committed.
         cluster[2].raft.commit_floor = (1, index)
@@ -321,7 +332,7 @@ class TestSetBack:
         if is_compacted:
             cluster[1].compact()
         cluster.isolate(1)
-        cluster[2].put_back(copy, cluster[2].store)
+        cluster[2].put_back(copy, cluster[2].directory)
         cluster[3].restart()
         cluster.tick(100)
         leader = cluster.leader()
@@ -346,7 +357,7 @@ class TestSetBack:
         copy = cluster[2].copy_disk()
         for _ in range(50):
             cluster.propose("x" * 1000)
-        cluster[2].put_back(copy, cluster[2].store)
+        cluster[2].put_back(copy, cluster[2].directory)
         appends: list[Append] = []
         cluster.delivered = lambda envelope, _: (
             appends.append(envelope.message)
@@ -364,9 +375,9 @@ class TestSetBack:
     def test_a_leader_whose_store_has_lost_entries_steps_down(self) -> None:
         cluster = recorded()
         leader = cluster[1]
-        # A node takes a new store when a peer shows it that its disk was rolled back.
-        leader.store = leader.store.renewed(cluster.new_store().id)
-        leader.raft.adopt_store(leader.store)
+        # A node takes a new directory when a peer shows it that its disk was rolled back.
+        leader.directory = leader.directory.renewed(cluster.new_directory().id)
+        leader.raft.adopt_directory(leader.directory)
         assert leader.role is Role.FOLLOWER
         assert cluster.wait_leader().id != 1
 
@@ -386,7 +397,7 @@ class TestSetBack:
 
 
 class TestClonedElection:
-    """Too many disks are copies for a majority of stores on record. The voters may then elect a leader unanimously."""
+    """Too few directories are on record for a majority, as many are copies. The voters may then elect unanimously."""
 
     def test_all_voters_together_continue_and_record_the_copies(self) -> None:
         cluster = recorded()
@@ -394,7 +405,7 @@ class TestClonedElection:
             node.put_back(node.copy_disk())
         cluster.wait_leader()
         cluster.tick(5)
-        assert stores(cluster[1]) == {node.id: node.store.id for node in cluster}
+        assert directories(cluster[1]) == {node.id: node.directory.id for node in cluster}
         cluster[3].crash()
         cluster.wait_leader()
         cluster.propose("x")
@@ -443,9 +454,9 @@ class TestClonedElection:
         for node in cluster:
             node.compact()
         old = cluster[2].copy_disk()
-        store = cluster[2].store
+        directory = cluster[2].directory
         for node in cluster:
-            node.put_back(node.copy_disk(), node.store if node.id in (1, 4, 5) else None)
+            node.put_back(node.copy_disk(), node.directory if node.id in (1, 4, 5) else None)
         cluster.tick(40, only=2)
         assert cluster[2].role is Role.LEADER
         cluster.tick(3)
@@ -455,7 +466,7 @@ class TestClonedElection:
         cluster.propose("x")
         cluster[1].crash()
         cluster[3].crash()
-        cluster[2].put_back(old, store)
+        cluster[2].put_back(old, directory)
         cluster.heal()
         cluster.tick(100)
         assert cluster.leader() is None
@@ -495,39 +506,39 @@ class TestClonedElection:
 
 
 class TestAdoption:
-    """A cluster that an older version has formed has no stores on record, until its leader records them."""
+    """A cluster that an older version has formed has no directories on record, until its leader records them."""
 
     def test_once_all_members_have_named_their_store(self) -> None:
-        cluster = Cluster(3, stores=True)
+        cluster = Cluster(3, directories=True)
         cluster[3].crash()
         cluster.wait_leader()
         cluster.tick(30)
-        assert not stores(cluster[1])
+        assert not directories(cluster[1])
         cluster[3].restart()
         cluster.tick(5)
-        assert stores(cluster[1]) == {node.id: node.store.id for node in cluster}
+        assert directories(cluster[1]) == {node.id: node.directory.id for node in cluster}
 
     @pytest.mark.parametrize("older", [(3,), (1, 2, 3)], ids=["one", "all"])
     def test_not_while_one_does_not_say(self, older: tuple[int, ...]) -> None:
-        """The nodes `older` run a version that names no store, so nothing is recorded although all nodes answer."""
-        cluster = Cluster(3, stores=True)
+        """The nodes `older` run a version that names no directory, so nothing is recorded although all nodes answer."""
+        cluster = Cluster(3, directories=True)
         for node in older:
-            cluster[node].store = UNKNOWN_STORE
+            cluster[node].directory = UNKNOWN_DIRECTORY
             cluster[node].restart()
         cluster.elect(1)
         cluster.tick(30)
-        assert not stores(cluster[1])
+        assert not directories(cluster[1])
 
     def test_a_candidate_respects_a_record_that_may_be_committed(self) -> None:
         """Node 3 has the first record in its log, but not as committed.
 
         It must not win with the emptied node 2's vote.
         """
-        cluster = Cluster(3, stores=True)
+        cluster = Cluster(3, directories=True)
         cluster.elect(1)
         cluster.tick(3)
         forget_last_commit(cluster[3])
-        assert not cluster[3].raft.store_records
+        assert not cluster[3].raft.directory_records
         cluster[3].crash()
         cluster.propose("x")
         cluster[1].crash()
@@ -582,7 +593,7 @@ def test_a_record_promises_no_entry_that_another_leader_may_remove() -> None:
     for number in range(8):
         cluster.propose(f"uncommitted {number}", 1)
     cluster.tick(1, only=1)
-    records = ConfChange.decode(cluster[1].log()[-1].data).stores
+    records = ConfChange.decode(cluster[1].log()[-1].data).directories
     assert {record.last for record in records[:2]} == {cluster[1].raft.commit}
 
 
@@ -597,7 +608,7 @@ def test_no_entry_is_applied_before_the_term_of_its_commit_is_durable() -> None:
     node = cluster[2]
     node.slow_disk = True
     term = node.raft.term
-    node.raft.step(1, Append(term + 2, index, term, (), index), cluster[1].store)
+    node.raft.step(1, Append(term + 2, index, term, (), index), cluster[1].directory)
     ready = node.raft.ready()
     assert node.raft.commit == index
     assert ready.committed == ()
@@ -616,20 +627,20 @@ def test_a_peer_needs_a_snapshot_only_if_it_lacks_the_first_conf_state(founding,
     That applies to a `blank` peer, which knows no members, and to an empty one (`last` is 0) if an older version has
     formed the cluster (`founding` is False).
     """
-    cluster = Cluster(3, stores=True, founding=founding)
+    cluster = Cluster(3, directories=True, founding=founding)
     raft = cluster.wait_leader().raft
     peer = next(iter(raft.progress))
     # The second greeting replaces what the first has said.
-    raft.peer_connected(peer, Store(77), 0, 0, blank=True)
-    raft.peer_connected(peer, Store(77), 0, last, blank=blank)
-    assert (77 in raft.stores_needing_snapshot) == needs_snapshot
+    raft.peer_connected(peer, DirectoryIdentity(77), 0, 0, blank=True)
+    raft.peer_connected(peer, DirectoryIdentity(77), 0, last, blank=blank)
+    assert (77 in raft.directories_needing_snapshot) == needs_snapshot
 
 
 @pytest.mark.parametrize(("voters", "last"), [((), 0), ((1, 2), 1)])
 def test_a_node_that_knows_no_members_does_not_replay_the_log_of_a_first_leader(voters, last) -> None:
     """No entry holds the first membership, so a node without `voters` ignores entry 1, and waits for a snapshot."""
-    raft = Raft(2, FAST, FakeDisk(ConfState(voters)), 0, Random(0), Store(20))
-    raft.step(1, Append(1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b""),), commit=1), Store(10))
+    raft = Raft(2, FAST, FakeDisk(ConfState(voters)), 0, Random(0), DirectoryIdentity(20))
+    raft.step(1, Append(1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b""),), commit=1), DirectoryIdentity(10))
     assert raft.log.last == last
 
 
@@ -638,5 +649,5 @@ def test_a_greeting_resets_a_peers_progress_only_if_it_lacks_what_it_acknowledge
     """A peer in a later term may lack acknowledged entries, because another leader may have replaced them."""
     cluster = recorded()
     raft = cluster[1].raft
-    raft.peer_connected(2, cluster[2].store, raft.term + terms_ahead, raft.log.last - missing)
+    raft.peer_connected(2, cluster[2].directory, raft.term + terms_ahead, raft.log.last - missing)
     assert raft.progress[2].match == (0 if is_probed else raft.log.last)
