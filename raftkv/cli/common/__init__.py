@@ -1,1 +1,1 @@
-"""Code that several commands share: options, user input, calls to the cluster, and running child processes."""
+"""Code that several commands share: options, user input, and calls to the cluster."""

@@ -36,7 +36,7 @@ class _Warning(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if text := self.text_once(vars(record)["cluster_ids"]):
-            from raftkv.cli.common.stderr_relay import write_in_background
+            from raftkv.cli.processes.stderr_relay import write_in_background
 
             # Write from a thread, because a blocked stderr must not stall the event loop, which may be renewing a lock.
             write_in_background(f"{text}\n".encode(errors="replace"))

@@ -132,8 +132,8 @@ def cron(
     COMMAND cannot be run. It keeps retrying during outages and alarms, and if the user loses a permission later.
     --timeout limits only the calls to the cluster. To limit COMMAND, use --max-runtime.
     """
-    from raftkv.cli.common.child import check_command
     from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule
+    from raftkv.cli.processes.child import check_command
     from raftkv.client import ConfigError
     from raftkv.recipes.coordination.scheduled_task import Schedule
 

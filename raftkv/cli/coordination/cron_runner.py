@@ -16,12 +16,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raftkv.cli.common.calls import create_client, run_coroutine
-from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.options import Settings
-from raftkv.cli.common.orphans import Reaper, adopting_orphans
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.several_clusters import is_about_another_cluster
-from raftkv.cli.common.stderr_relay import StderrRelay, say, write_in_background
+from raftkv.cli.processes.child import Child, lock_variables
+from raftkv.cli.processes.orphans import Reaper, adopting_orphans
+from raftkv.cli.processes.stderr_relay import StderrRelay, say, write_in_background
 from raftkv.cli.signals import Signals
 from raftkv.client import (
     AsyncClient,

@@ -119,7 +119,7 @@ def lock(
         return hold_until_signal(settings, name, ttl_s=ttl, wait_s=wait_s)
     # Windows has no SIGTERM, so COMMAND could not be stopped gracefully if the lock were lost.
     refuse_on_windows("lock NAME -- COMMAND")
-    from raftkv.cli.common.child import check_command
+    from raftkv.cli.processes.child import check_command
 
     # `check_command` prints an error and returns a nonzero exit code if the program cannot be run.
     exit_code = check_command(command[0])

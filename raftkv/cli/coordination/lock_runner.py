@@ -26,14 +26,14 @@ from click.core import ParameterSource
 
 from raftkv._pb import kv_pb2
 from raftkv.cli.common.calls import create_client, run_coroutine
-from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import Settings
-from raftkv.cli.common.orphans import adopting_orphans
 from raftkv.cli.common.several_clusters import is_about_another_cluster
-from raftkv.cli.common.stderr_relay import say, write_in_background
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.processes.child import Child, lock_variables
+from raftkv.cli.processes.orphans import adopting_orphans
+from raftkv.cli.processes.stderr_relay import say, write_in_background
 from raftkv.cli.signals import Interrupted, Signals
 from raftkv.client import (
     AsyncClient,

@@ -13,6 +13,7 @@ The SDK and protobuf are imported inside the functions, to keep --help fast.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,7 @@ from raftkv.cli.common.completers import complete_keys
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import ClientCommand, Int64, LeaseId, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes, parse_key_range
-from raftkv.cli.common.user_input import confirm_delete_all, stdin_bytes
+from raftkv.cli.common.user_input import stdin_bytes
 from raftkv.cli.keys.guards import guard_option
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
@@ -333,7 +334,7 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     request = delete_request(key, range_end, options)
     # The range from "\0" to "\0" covers all keys.
     if (request.key, request.range_end) == (b"\0", b"\0"):
-        confirm_delete_all(settings)
+        _confirm_delete_all(settings)
     if options["guards"]:
         response = _guarded_delete(settings, request, options["guards"])
     elif request.range_end:
@@ -402,3 +403,24 @@ def compact(settings: Settings, revision: int, physical: bool, if_needed: bool) 
         print_answer(settings.output, simple=[f"revision {revision} is compacted already"], json={})
         return
     print_answer(settings.output, simple=[f"compacted revision {revision}"], json=response)
+
+
+def _confirm_delete_all(settings: Settings) -> None:
+    """Ask for confirmation before deleting all keys in the cluster. An empty KEY with --prefix selects all keys.
+
+    `settings` says how to reach the cluster. The prompt appears only on a terminal, so that scripts written for
+    etcdctl keep working.
+
+    Raises:
+        click.ClickException: the user declined.
+    """
+    if not (sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()):
+        return
+    from raftkv._pb import kv_pb2
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.client.methods import RANGE
+
+    # In etcd's API, the range from b"\0" to b"\0" covers all keys.
+    count = call_cluster(settings, RANGE, kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)).count
+    if count and not click.confirm(f"KEY is empty: delete all {count} keys of the cluster?", err=True):
+        raise click.ClickException("nothing was deleted")

@@ -108,7 +108,7 @@ def watch(
     if len(set(filters)) == 2:
         raise click.UsageError("--filter noput and --filter nodelete together leave nothing to show; choose one")
     if command:
-        from raftkv.cli.common.child import check_command
+        from raftkv.cli.processes.child import check_command
 
         # If the command is not executable, `check_command` prints an error and returns 126 or 127, like a shell.
         exit_code = check_command(command[0])

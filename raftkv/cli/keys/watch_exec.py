@@ -16,11 +16,11 @@ import click
 
 from raftkv._pb import common_pb2, watch_pb2
 from raftkv.cli.common.calls import endpoint_addresses, run_coroutine
-from raftkv.cli.common.child import Child
 from raftkv.cli.common.options import Settings
-from raftkv.cli.common.orphans import Reaper, adopting_orphans
 from raftkv.cli.keys.watch_runner import EVENT_TYPES, show_events
 from raftkv.cli.printing.fields import quoted
+from raftkv.cli.processes.child import Child
+from raftkv.cli.processes.orphans import Reaper, adopting_orphans
 from raftkv.cli.signals import Interrupted, Signals
 
 # The time between SIGTERM and SIGKILL for the command's remaining processes. It equals the default of

@@ -258,7 +258,7 @@ def test_a_command_that_has_used_up_the_limit_on_processes_is_stopped(shell, sto
 # raftkv's search for processes creates the file `searched`, and returns its outdated result only once the step runs.
 SLOW_FIRST_SEARCH = """
 import pathlib, time
-from raftkv.cli.common.descendants import Descendants
+from raftkv.cli.processes.descendants import Descendants
 def find_slowly(self, find=Descendants.find):
     found = find(self)
     pathlib.Path("searched").touch()

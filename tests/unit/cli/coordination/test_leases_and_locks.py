@@ -24,7 +24,6 @@ import pytest
 from raftkv._pb import common_pb2, lease_pb2
 from raftkv.cli import cli
 from raftkv.cli.common.calls import create_client, run_coroutine
-from raftkv.cli.common.child import Child
 from raftkv.cli.common.options import Duration, LeaseId, Settings, TimeToLive
 from raftkv.cli.coordination import lease_renewal
 from raftkv.cli.keys import watch_exec
@@ -32,6 +31,7 @@ from raftkv.cli.keys.guards import GuardType
 from raftkv.cli.keys.txn import operation
 from raftkv.cli.keys.watch import watch
 from raftkv.cli.keys.watch_runner import show
+from raftkv.cli.processes.child import Child
 from raftkv.cli.signals import Interrupted, Signals
 from raftkv.client import Guard
 from tests.support.commands import cli_runner, run_raftkv

@@ -7,8 +7,8 @@ import os
 import signal
 from types import SimpleNamespace
 
-from raftkv.cli.common.descendants import Descendant
-from raftkv.cli.common.stopping import Stopper
+from raftkv.cli.processes.descendants import Descendant
+from raftkv.cli.processes.stopping import Stopper
 
 
 def test_after_a_loss_a_nested_raftkv_gets_sigterm_before_it_is_told_to_release_its_groups(monkeypatch):

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar, TypeVarTuple
 
-from raftkv.cli.common.stderr_relay import write_in_background
-from raftkv.cli.common.stopping import Stopper
+from raftkv.cli.processes.stderr_relay import write_in_background
+from raftkv.cli.processes.stopping import Stopper
 
 POLL_S = 0.05
 """The interval between checks whether the command's processes have exited.

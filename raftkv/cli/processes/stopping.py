@@ -26,9 +26,9 @@ import signal
 import time
 from collections.abc import Collection, Sequence
 
-from raftkv.cli.common.descendants import Descendant, Descendants, list_pids
-from raftkv.cli.common.owned_groups import OwnedGroups
-from raftkv.cli.common.stderr_relay import say
+from raftkv.cli.processes.descendants import Descendant, Descendants, list_pids
+from raftkv.cli.processes.owned_groups import OwnedGroups
+from raftkv.cli.processes.stderr_relay import say
 
 # The longest wait for a process to exit after SIGKILL. A process that survives longer belongs to another user, or is
 # stuck in the kernel.

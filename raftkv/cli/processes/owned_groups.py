@@ -23,7 +23,7 @@ from pathlib import PurePath
 
 import psutil
 
-from raftkv.cli.common.descendants import Descendant
+from raftkv.cli.processes.descendants import Descendant
 
 _SHELL = re.compile(r"-?((a|ba|c|da|fi|k|lk|mk|o|ok|pdk|rba|tc|y|ya|z)?sh|bsd-csh|elvish|nu|xonsh)(-?[\d.]+|-static)?")
 """Matches the names of shells.

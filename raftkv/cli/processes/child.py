@@ -26,10 +26,10 @@ from typing import Self
 
 import click
 
-from raftkv.cli.common.async_stopper import AsyncStopper, in_worker, start_threads
-from raftkv.cli.common.descendants import Descendants, find_bystanders
-from raftkv.cli.common.orphans import Reaper
-from raftkv.cli.common.stopping import Stopper
+from raftkv.cli.processes.async_stopper import AsyncStopper, in_worker, start_threads
+from raftkv.cli.processes.descendants import Descendants, find_bystanders
+from raftkv.cli.processes.orphans import Reaper
+from raftkv.cli.processes.stopping import Stopper
 
 # Conventional exit codes, as used by shells and timeout(1).
 NOT_FOUND = 127
