@@ -19,9 +19,16 @@ from raftkv.cli.common import calls
 from raftkv.cli.common.options import Settings
 from raftkv.cli.printing.output import format_size
 from raftkv.cli.printing.progress import progress
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError
-from raftkv.client.methods import MEMBER_LIST, Method, RequestT, ResponseT
+from raftkv.client.for_cli import (
+    DeadlineExceeded,
+    Method,
+    OutcomeUnknown,
+    RaftkvError,
+    RequestT,
+    ResponseT,
+    RoutingPurpose,
+    methods,
+)
 from raftkv.common import time_limits
 
 T = TypeVar("T")
@@ -61,7 +68,7 @@ def write_to_cluster(
     if settings.is_timeout_default:
         # First make a linearizable read with the usual timeout, so that the command fails promptly if the cluster is
         # down or has no quorum.
-        calls.call_cluster(settings, MEMBER_LIST, MemberListRequest(linearizable=True))
+        calls.call_cluster(settings, methods.MEMBER_LIST, MemberListRequest(linearizable=True))
     patient = dataclasses.replace(settings, timeout_s=_limit_s(settings))
     with _watching(settings, task, needs_leader=True) as work:
         call = calls.start_call(patient, method, request, RoutingPurpose.WRITE)

@@ -515,6 +515,11 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         return f"{type(self).__name__}({','.join(self.endpoints)!r})"
 
 
+def context_of(client: AsyncClient) -> ClientContext:
+    """Return the connections and the options with which `client` makes its calls."""
+    return client._context
+
+
 def is_closing(client: AsyncClient) -> bool:
     """Return whether `close` has begun to revoke the leases of `client`."""
     return keepalive_of(client._context).closing

@@ -15,12 +15,17 @@ from raftkv.cli.common.passwords import hide_password, hide_password_in_name, re
 from raftkv.cli.common.ranges import parse_key_range
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_response
-from raftkv.client import methods
-from raftkv.client.auth import PERMISSION_TYPES, Access
-from raftkv.client.connections.credentials import check_nonempty_text, split_user
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import InvalidRequest
-from raftkv.client.keys import FROM_KEY, prefix_end
+from raftkv.client.for_cli import (
+    FROM_KEY,
+    PERMISSION_TYPES,
+    Access,
+    InvalidRequest,
+    RoutingPurpose,
+    check_nonempty_text,
+    methods,
+    prefix_end,
+    split_user,
+)
 
 # The name of both the superuser and the role that grants all permissions.
 ROOT = "root"

@@ -14,8 +14,7 @@ from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.common import journal
 
 if TYPE_CHECKING:
-    from raftkv.client.errors import RaftkvError
-    from raftkv.client.methods import Method, RequestT, ResponseT
+    from raftkv.client.for_cli import Method, RaftkvError, RequestT, ResponseT
 
 
 def _check_target(ctx: click.Context, param: click.Parameter, value: str) -> Path:
@@ -112,22 +111,22 @@ def confirm(settings: Settings) -> None:
 
 def _confirm(settings: Settings) -> RaftkvError | None:
     from raftkv._pb.maintenance_pb2 import ConfirmSnapshotRequest
-    from raftkv.client.methods import CONFIRM_SNAPSHOT
+    from raftkv.client.for_cli import methods
 
-    return _call_node(settings, CONFIRM_SNAPSHOT, ConfirmSnapshotRequest())
+    return _call_node(settings, methods.CONFIRM_SNAPSHOT, ConfirmSnapshotRequest())
 
 
 def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int | None, compact: bool) -> Path:
     from raftkv._pb.kv_pb2 import RangeRequest
     from raftkv.cli.admin.backup_directory import BackupDirectory
     from raftkv.cli.printing.file_output import file_writer
-    from raftkv.client.methods import RANGE
+    from raftkv.client.for_cli import methods
 
     directory = BackupDirectory(path, min_free)
     with directory.locked():
         # Check with a linearizable read that the node has a quorum. A node that is cut off from its cluster still
         # serves backups, and those stale backups would displace the good ones.
-        if error := _call_node(settings, RANGE, RangeRequest(key=b"health", count_only=True)):
+        if error := _call_node(settings, methods.RANGE, RangeRequest(key=b"health", count_only=True)):
             raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; nothing was saved")
         with file_writer(directory.new_file, overwrite=not directory.new_file.is_symlink()) as write:
             _receive(settings, compact, write, directory.make_room)
@@ -138,7 +137,7 @@ def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int 
 def _call_node(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> RaftkvError | None:
     """Make a call to the first endpoint only. Return the call's error, or None if the call succeeds."""
     from raftkv.cli.common.calls import endpoint_addresses, query_endpoints
-    from raftkv.client.errors import RaftkvError
+    from raftkv.client.for_cli import RaftkvError
 
     [(_, result)] = query_endpoints(settings, endpoint_addresses(settings)[:1], lambda node: node.call(method, request))
     return result if isinstance(result, RaftkvError) else None
@@ -160,6 +159,7 @@ def _receive(
     """
     from raftkv.cli.printing.progress import progress
     from raftkv.client import Client, SnapshotDamaged
+    from raftkv.client.for_cli import snapshot_for_backup
 
     # Use the blocking `Client`, so that `write` runs in the main thread, where a signal can interrupt it.
     with (
@@ -169,7 +169,7 @@ def _receive(
         (endpoint,) = client.endpoints
         received_bytes = 0
         try:
-            for chunk in client.maintenance._snapshot_parts(endpoint, timeout=None, will_confirm=True, compact=compact):
+            for chunk in snapshot_for_backup(client, endpoint, compact=compact):
                 make_room(len(chunk.blob) + chunk.remaining_bytes)
                 write(chunk.blob)
                 received_bytes += len(chunk.blob)

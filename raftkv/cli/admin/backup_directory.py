@@ -16,8 +16,7 @@ from typing import Final
 import click
 
 from raftkv.cli.printing.output import format_size
-from raftkv.client.new_file import NewFile
-from raftkv.client.snapshot_check import SnapshotCheck
+from raftkv.client.for_cli import NewFile, SnapshotCheck
 from raftkv.common import journal
 from raftkv.common.own_files import is_plain_file
 

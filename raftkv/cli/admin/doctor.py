@@ -123,7 +123,7 @@ def _for_this_terminal(findings: Sequence[Finding], survey: Survey) -> Iterator[
 def _member_rows(survey: Survey) -> list[list[str]]:
     from raftkv.cli.admin.doctor_records import name_of
     from raftkv.cli.admin.node_tables import client_addresses, role_of, role_without_status
-    from raftkv.client.cluster import version_text
+    from raftkv.client.for_cli import version_text
 
     rows = [[name, answer.address, role_of(status), version_text(status)] for name, status, answer in survey.nodes]
     refused = {answer.address for answer in survey.answers if answer.is_refused}

@@ -18,9 +18,7 @@ from raftkv._pb.cluster_pb2 import Member
 from raftkv.cli.admin.doctor_lineages import ANOTHER_HISTORY, lineage_findings, members_in_conflict
 from raftkv.cli.admin.doctor_records import Answer, Finding, Survey, from_table, name_of
 from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA, largest_lines
-from raftkv.client.cluster import version_text
-from raftkv.client.connections.addresses import is_loopback
-from raftkv.client.status_errors import conditions_in
+from raftkv.client.for_cli import conditions_in, is_loopback, version_text
 from raftkv.common.conditions import CONDITIONS, FIRST_START_HINT, NOTES, RECOVER, Condition
 from raftkv.common.host_port import split_host_port
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.maintenance_pb2 import StatusResponse
 from raftkv.cli.admin.doctor_records import Finding, Survey, from_table, name_of
-from raftkv.client.status_errors import conditions_in
+from raftkv.client.for_cli import conditions_in
 from raftkv.common.conditions import CONDITIONS, RECOVER
 
 ANOTHER_HISTORY = CONDITIONS["another_history"]

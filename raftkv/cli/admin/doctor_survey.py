@@ -17,10 +17,16 @@ from raftkv.cli.admin.node_health import timed_read
 from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
 from raftkv.cli.common.options import Settings
-from raftkv.client.calls.one_node import prepare_stream
-from raftkv.client.errors import AuthError, ConfigError, DeadlineExceeded, RaftkvError
-from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, Method
-from raftkv.client.status_errors import other_errors
+from raftkv.client.for_cli import (
+    AuthError,
+    ConfigError,
+    DeadlineExceeded,
+    Method,
+    RaftkvError,
+    methods,
+    other_errors,
+    prepare_stream,
+)
 from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.probes import PROBE_HEADERS
@@ -69,7 +75,9 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
         # An error is ignored, because etcd's learners do not list the members.
         with contextlib.suppress(RaftkvError):
             call = (
-                node.call(MEMBER_LIST, MemberListRequest()) if needs_login else _members_without_login(node, settings)
+                node.call(methods.MEMBER_LIST, MemberListRequest())
+                if needs_login
+                else _members_without_login(node, settings)
             )
             answer = dataclasses.replace(answer, members=tuple((await call).members))
             break
@@ -102,14 +110,14 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
         is_open = was_key_read and settings.credentials is None and not answer.has_client_certificate
         if not is_open:
             with contextlib.suppress(RaftkvError):
-                is_open = not (await node.call(AUTH_STATUS, AuthStatusRequest())).enabled
+                is_open = not (await node.call(methods.AUTH_STATUS, AuthStatusRequest())).enabled
         answer = dataclasses.replace(answer, lacks_authentication=is_open)
     return answer
 
 
 async def _members_without_login(node: NodeClient, settings: Settings) -> MemberListResponse:
     try:
-        return await node.endpoint.unary(MEMBER_LIST)(
+        return await node.endpoint.unary(methods.MEMBER_LIST)(
             MemberListRequest(), timeout=settings.timeout_s, metadata=node.headers
         )
     except grpc.aio.AioRpcError as error:
@@ -124,7 +132,7 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
     """
     try:
         async with time_limits.timeout(timeout_s):
-            call = await prepare_stream(node._client._context, node.endpoint, timeout_s)
+            call = await prepare_stream(node.context, node.endpoint, timeout_s)
             asked_at = time.time()
             async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True), node.headers)) as reports:
                 async for report in reports:

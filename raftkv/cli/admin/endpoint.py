@@ -16,7 +16,7 @@ from raftkv.cli.printing.answers import is_read_by_person, print_answer
 
 if TYPE_CHECKING:
     from raftkv._pb.maintenance_pb2 import StatusResponse
-    from raftkv.client.errors import RaftkvError
+    from raftkv.client.for_cli import RaftkvError
 
 _STATUS_COLUMNS = (
     *("ENDPOINT", "ID", "VERSION", "DB SIZE", "IS LEADER", "IS LEARNER"),
@@ -165,11 +165,11 @@ def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.admin.targets import target_endpoints
     from raftkv.cli.long_calls import call_each_endpoint
-    from raftkv.client.methods import HASH_KV
+    from raftkv.client.for_cli import methods
 
     addresses = target_endpoints(settings, all_members)
     request = maintenance_pb2.HashKVRequest(revision=rev)
-    responses, exit_code = _report_errors(call_each_endpoint(settings, addresses, HASH_KV, request, "hashing"))
+    responses, exit_code = _report_errors(call_each_endpoint(settings, addresses, methods.HASH_KV, request, "hashing"))
     rows = [(endpoint, str(response.hash)) for endpoint, response in responses]
     print_answer(
         settings.output,
@@ -197,7 +197,7 @@ endpoint.add_command(_as_in_etcdctl)
 
 def _print_next_steps(settings: Settings, asked: list[str], silent: set[str]) -> None:
     from raftkv.cli.printing.down_nodes import explain_trouble
-    from raftkv.client.connections.outages import UP_HINT
+    from raftkv.client.for_cli import UP_HINT
 
     for line in explain_trouble(asked, silent)[0]:
         click.echo(line, err=True)
@@ -207,7 +207,7 @@ def _print_next_steps(settings: Settings, asked: list[str], silent: set[str]) ->
 
 def _report_errors(results: list[tuple[str, Any]]) -> tuple[list[tuple[str, Any]], int]:
     """Print the errors among the endpoints' results. Return the (endpoint, response) pairs and the exit code."""
-    from raftkv.client.errors import RaftkvError
+    from raftkv.client.for_cli import RaftkvError
 
     responses: list[tuple[str, Any]] = []
     errors: list[tuple[str, RaftkvError]] = []

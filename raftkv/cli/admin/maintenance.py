@@ -36,14 +36,13 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     """Print the active alarms. With `disarm`, clear them and print the cleared alarms."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import ALARM
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
     # The request's default action lists the alarms.
     request = maintenance_pb2.AlarmRequest(all_types=True)
     if disarm:
         request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
-    response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
+    response = call_cluster(settings, methods.ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
     # `as_json` returns only the fields that etcd has, so the loop below adds `lost_writes`.
     document = output.as_json(response)
     alarm_names = {number: name for name, number in maintenance_pb2.AlarmType.items()}
@@ -75,13 +74,12 @@ def defrag(settings: Settings, all_members: bool) -> int:
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.admin.targets import target_endpoints
     from raftkv.cli.long_calls import call_each_endpoint
-    from raftkv.client.errors import RaftkvError
-    from raftkv.client.methods import DEFRAGMENT
+    from raftkv.client.for_cli import RaftkvError, methods
 
     failed = False
     request = maintenance_pb2.DefragmentRequest()
     addresses = target_endpoints(settings, all_members)
-    for endpoint, result in call_each_endpoint(settings, addresses, DEFRAGMENT, request, "defragmenting"):
+    for endpoint, result in call_each_endpoint(settings, addresses, methods.DEFRAGMENT, request, "defragmenting"):
         if isinstance(result, RaftkvError):
             failed = True
             click.echo(f"Error: {endpoint}: {result.message}", err=True)

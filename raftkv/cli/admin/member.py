@@ -17,7 +17,7 @@ from raftkv.common.user_text import shell_word
 
 if TYPE_CHECKING:
     from raftkv._pb import cluster_pb2
-    from raftkv.client.methods import Method, RequestT, ResponseT
+    from raftkv.client.for_cli import Method, RequestT, ResponseT
 
 _COLUMNS = ("ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER")
 
@@ -79,10 +79,10 @@ _peer_option = click.option(
 def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
     """Add the member NAME. It automatically becomes a voter once its node is running and has caught up."""
     from raftkv._pb import cluster_pb2
-    from raftkv.client.methods import MEMBER_ADD
+    from raftkv.client.for_cli import methods
 
     request = cluster_pb2.MemberAddRequest(peerURLs=_parse_peer_urls(peer), isLearner=learner, name=name)
-    response = _write(settings, MEMBER_ADD, request)
+    response = _write(settings, methods.MEMBER_ADD, request)
     peer_address = response.member.peerURLs[0].removeprefix("http://")
     # The new node may join through any member that has started. If this command uses a login or TLS, suggest a peer
     # address: the new node has no user, and --strict-auth requires one at the client port.
@@ -111,10 +111,10 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
 def member_remove(settings: Settings, target: str) -> None:
     """Remove MEMBER: a name, or an id in hexadecimal."""
     from raftkv._pb import cluster_pb2
-    from raftkv.client.methods import MEMBER_REMOVE
+    from raftkv.client.for_cli import methods
 
     request = cluster_pb2.MemberRemoveRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
-    response = _write(settings, MEMBER_REMOVE, request)
+    response = _write(settings, methods.MEMBER_REMOVE, request)
     done = f"Member {request.ID:x} removed from cluster {response.header.cluster_id:x}"
     hint = "Stop its node. Keep its data directory until the remaining members are healthy."
     print_answer(settings.output, simple=[done, hint], json=response)
@@ -127,12 +127,12 @@ def member_remove(settings: Settings, target: str) -> None:
 def member_update(settings: Settings, target: str, peer: str) -> None:
     """Change the peer address of MEMBER."""
     from raftkv._pb import cluster_pb2
-    from raftkv.client.methods import MEMBER_UPDATE
+    from raftkv.client.for_cli import methods
 
     request = cluster_pb2.MemberUpdateRequest(
         ID=_resolve_member_id(settings, target, "MEMBER"), peerURLs=_parse_peer_urls(peer)
     )
-    response = _write(settings, MEMBER_UPDATE, request)
+    response = _write(settings, methods.MEMBER_UPDATE, request)
     done = f"Member {request.ID:x} updated in cluster {response.header.cluster_id:x}"
     hint = "Restart its node with that address as --listen-peer or --advertise-peer."
     print_answer(settings.output, simple=[done, hint], json=response)
@@ -144,10 +144,10 @@ def member_update(settings: Settings, target: str, peer: str) -> None:
 def member_promote(settings: Settings, target: str) -> None:
     """Promote MEMBER from learner to voter. It must have caught up with the leader."""
     from raftkv._pb import cluster_pb2
-    from raftkv.client.methods import MEMBER_PROMOTE
+    from raftkv.client.for_cli import methods
 
     request = cluster_pb2.MemberPromoteRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
-    response = _write(settings, MEMBER_PROMOTE, request)
+    response = _write(settings, methods.MEMBER_PROMOTE, request)
     done = f"Member {request.ID:x} promoted in cluster {response.header.cluster_id:x}"
     print_answer(settings.output, simple=[done], json=response)
 
@@ -162,10 +162,10 @@ def member_replace(settings: Settings, target: str) -> None:
     `store not on record`, which means that its data directory is not the one that the cluster has registered.
     """
     from raftkv._pb import cluster_pb2
-    from raftkv.client.methods import MEMBER_REPLACE
+    from raftkv.client.for_cli import methods
 
     request = cluster_pb2.MemberReplaceRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
-    response = _write(settings, MEMBER_REPLACE, request)
+    response = _write(settings, methods.MEMBER_REPLACE, request)
     done = f"Member {request.ID:x} readmitted to cluster {response.header.cluster_id:x}"
     hint = with_connection("It will vote again once its node is running and has caught up; see `raftkv member list`.")
     print_answer(settings.output, simple=[done, hint], json=response)
@@ -178,12 +178,11 @@ def move_leader(settings: Settings, target: str) -> None:
     """Transfer leadership to TARGET: a member's name, or its id in hexadecimal."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import MOVE_LEADER
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
     target_id = _resolve_member_id(settings, target, "TARGET")
     response = call_cluster(
-        settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), RoutingPurpose.LEADER
+        settings, methods.MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), RoutingPurpose.LEADER
     )
     print_answer(settings.output, simple=[f"Leadership transferred to {target_id:x}"], json=response)
 
@@ -215,7 +214,7 @@ def _parse_peer_urls(peer: str) -> list[str]:
 
 def _write(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.for_cli import RoutingPurpose
 
     return call_cluster(settings, method, request, RoutingPurpose.WRITE)
 
@@ -223,6 +222,6 @@ def _write(settings: Settings, method: Method[RequestT, ResponseT], request: Req
 def _fetch_members(settings: Settings) -> cluster_pb2.MemberListResponse:
     from raftkv._pb import cluster_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.methods import MEMBER_LIST
+    from raftkv.client.for_cli import methods
 
-    return call_cluster(settings, MEMBER_LIST, cluster_pb2.MemberListRequest())
+    return call_cluster(settings, methods.MEMBER_LIST, cluster_pb2.MemberListRequest())

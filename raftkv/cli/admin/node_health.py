@@ -16,9 +16,7 @@ from raftkv._pb.maintenance_pb2 import AlarmRequest, AlarmType
 from raftkv.cli.admin.targets import endpoint_of
 from raftkv.cli.common.calls import NodeClient, query_endpoints
 from raftkv.cli.common.options import Settings
-from raftkv.client.errors import AuthError, RaftkvError
-from raftkv.client.methods import ALARM, MEMBER_LIST, RANGE
-from raftkv.client.status_errors import alarms_in
+from raftkv.client.for_cli import AuthError, RaftkvError, alarms_in, methods
 from raftkv.common.conditions import CONDITIONS
 from raftkv.rpc.probes import HEALTH_KEY, PROBE_HEADERS
 
@@ -56,7 +54,7 @@ async def check_health(node: NodeClient) -> Health:
     try:
         took_s, was_key_read = await timed_read(node)
         if alarms is None:
-            response = await node.call(ALARM, AlarmRequest(all_types=True))
+            response = await node.call(methods.ALARM, AlarmRequest(all_types=True))
             names = {number: name for name, number in AlarmType.items()}
             member = response.header.member_id
             alarms = [(each.memberID, names.get(each.alarm, str(each.alarm))) for each in response.alarms]
@@ -99,7 +97,7 @@ def check_votes(settings: Settings, results: Sequence[tuple[str, Health]]) -> li
 
 async def _list_members(node: NodeClient) -> Sequence[Member]:
     node.headers = PROBE_HEADERS
-    return (await node.call(MEMBER_LIST, MemberListRequest())).members
+    return (await node.call(methods.MEMBER_LIST, MemberListRequest())).members
 
 
 def _with_error(health: Health, error: str) -> Health:
@@ -115,7 +113,7 @@ async def timed_read(node: NodeClient) -> tuple[float, bool]:
     """Make a linearizable read. Return its duration in seconds, and whether the caller was allowed to read a key."""
     started_at = time.perf_counter()
     try:
-        await node.call(RANGE, RangeRequest(key=HEALTH_KEY))
+        await node.call(methods.RANGE, RangeRequest(key=HEALTH_KEY))
     except AuthError as error:
         if error.code == "AUTH_FAILED":
             # The user name or password is wrong.
@@ -123,6 +121,6 @@ async def timed_read(node: NodeClient) -> tuple[float, bool]:
         # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
         # linearizable MemberList call, which needs a quorum but no permissions.
         started_at = time.perf_counter()
-        await node.call(MEMBER_LIST, MemberListRequest(linearizable=True))
+        await node.call(methods.MEMBER_LIST, MemberListRequest(linearizable=True))
         return time.perf_counter() - started_at, False
     return time.perf_counter() - started_at, True

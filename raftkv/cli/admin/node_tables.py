@@ -11,10 +11,7 @@ from raftkv._pb.maintenance_pb2 import StatusResponse
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
 from raftkv.cli.common.options import Settings
 from raftkv.cli.printing import output
-from raftkv.client.cluster import version_text
-from raftkv.client.connections.addresses import parse_endpoint
-from raftkv.client.errors import AuthError, ConfigError, RaftkvError
-from raftkv.client.methods import MEMBER_LIST
+from raftkv.client.for_cli import AuthError, ConfigError, RaftkvError, methods, parse_endpoint, version_text
 
 NO_ANSWER = "no answer"
 # The role that is shown for a member that denies its status to this user. etcd 3.5.30 shows its status only to root.
@@ -24,7 +21,7 @@ NEEDS_ROOT = "needs root"
 def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[str, StatusResponse]) -> list[str]:
     """Return a table with a row for each address, including those that have no response."""
     answers = query_endpoints(
-        _impatient(settings), list(responses), lambda node: node.call(MEMBER_LIST, MemberListRequest())
+        _impatient(settings), list(responses), lambda node: node.call(methods.MEMBER_LIST, MemberListRequest())
     )
     # Combine the member lists of all nodes to find the names, because the endpoints may belong to different clusters.
     members = [member for _, answer in answers if not isinstance(answer, RaftkvError) for member in answer.members]

@@ -18,8 +18,7 @@ from raftkv.cli.common.user_input import not_empty
 from raftkv.cli.long_calls import write_to_cluster
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_response
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.methods import QUOTA_DELETE, QUOTA_LIST, QUOTA_SET
+from raftkv.client.for_cli import RoutingPurpose, methods
 
 _UNITS = "KMGT"
 # In "1.5GIB", the three groups match the number "1.5", the unit "G" and the unit's suffix "IB".
@@ -68,7 +67,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
         raise click.UsageError("give --keys, --bytes or both; `raftkv quota delete` removes a quota")
     # In the request, 0 means no limit.
     request = quota_pb2.QuotaSetRequest(prefix=argument_bytes(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0)
-    response = write_to_cluster(settings, QUOTA_SET, request, "counting")
+    response = write_to_cluster(settings, methods.QUOTA_SET, request, "counting")
     _show_quotas(settings, response, [response.quota])
 
 
@@ -76,7 +75,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
 @client_command
 def quota_list(settings: Settings) -> None:
     """Show the quotas and their current usage. In table and field output, 0 means unlimited."""
-    response = call_cluster(settings, QUOTA_LIST, quota_pb2.QuotaListRequest())
+    response = call_cluster(settings, methods.QUOTA_LIST, quota_pb2.QuotaListRequest())
     _show_quotas(settings, response, response.quotas)
 
 
@@ -86,7 +85,7 @@ def quota_list(settings: Settings) -> None:
 def quota_delete(settings: Settings, prefix: str) -> None:
     """Remove the quota of PREFIX. Its keys are kept."""
     request = quota_pb2.QuotaDeleteRequest(prefix=argument_bytes(prefix))
-    response = call_cluster(settings, QUOTA_DELETE, request, RoutingPurpose.WRITE)
+    response = call_cluster(settings, methods.QUOTA_DELETE, request, RoutingPurpose.WRITE)
     prefix_text = output.printable_text(request.prefix, hex_=settings.hex)
     if not response.deleted:
         remedy = with_connection("`raftkv quota list` shows the prefixes that have one")

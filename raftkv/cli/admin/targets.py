@@ -10,8 +10,7 @@ import click
 from raftkv._pb.cluster_pb2 import Member, MemberListRequest
 from raftkv.cli.common.calls import call_cluster, endpoint_addresses
 from raftkv.cli.common.options import Settings
-from raftkv.client.connections.addresses import parse_endpoint
-from raftkv.client.methods import MEMBER_LIST
+from raftkv.client.for_cli import methods, parse_endpoint
 
 _RETRY_S = 0.2
 
@@ -59,7 +58,7 @@ def _list_members(settings: Settings) -> Sequence[Member]:
     """
     deadline = time.monotonic() + settings.timeout_s
     while True:
-        members = call_cluster(settings, MEMBER_LIST, MemberListRequest()).members
+        members = call_cluster(settings, methods.MEMBER_LIST, MemberListRequest()).members
         if any(member.clientURLs for member in members) or time.monotonic() >= deadline:
             return members
         time.sleep(_RETRY_S)

@@ -21,9 +21,7 @@ from raftkv.cli.common.options import ClientCommand, Settings, SuggestingGroup, 
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
-from raftkv.client.calls.tracing import estimate_request_delay_us, traceparent
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.methods import PUT, RANGE, TXN, Method
+from raftkv.client.for_cli import Method, RoutingPurpose, estimate_request_delay_us, methods, traceparent
 
 BAR_WIDTH: Final = 40
 
@@ -50,7 +48,7 @@ def trace() -> None:
 def put(settings: Settings, key: str, value: str) -> None:
     """Write a key, and show the steps of the write."""
     request = kv_pb2.PutRequest(key=argument_bytes(key), value=argument_bytes(value))
-    run_coroutine(_trace_request(settings, PUT, request, RoutingPurpose.WRITE))
+    run_coroutine(_trace_request(settings, methods.PUT, request, RoutingPurpose.WRITE))
 
 
 @trace.command(cls=ClientCommand)
@@ -58,7 +56,9 @@ def put(settings: Settings, key: str, value: str) -> None:
 @client_command
 def get(settings: Settings, key: str) -> None:
     """Read a key linearizably, and show the steps of the read."""
-    run_coroutine(_trace_request(settings, RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), RoutingPurpose.READ))
+    run_coroutine(
+        _trace_request(settings, methods.RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), RoutingPurpose.READ)
+    )
 
 
 async def _trace_request(settings: Settings, method: Method[Any, Any], request: Any, purpose: RoutingPurpose) -> None:
@@ -68,7 +68,7 @@ async def _trace_request(settings: Settings, method: Method[Any, Any], request: 
         # Warm up with two empty transactions, so that the client's one-time setup is not measured. The first
         # transaction discovers the leader, and the second connects to it.
         for _ in range(2):
-            await client.call(TXN, kv_pb2.TxnRequest(), RoutingPurpose.WRITE)
+            await client.call(methods.TXN, kv_pb2.TxnRequest(), RoutingPurpose.WRITE)
         # The SDK sends this context variable as the W3C `traceparent` header: version, trace id, span id, flags.
         context_token = traceparent.set(f"00-{trace_id}-{secrets.token_hex(8)}-01")
         started_at = time.perf_counter()

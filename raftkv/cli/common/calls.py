@@ -18,11 +18,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.cli.common.options import Settings
 from raftkv.cli.common.several_clusters import warn_if_several
-from raftkv.client.calls.single_call import call_once
-from raftkv.client.connections.addresses import resolve_endpoints
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import ConfigError, RaftkvError, Unavailable
-from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
+from raftkv.client.for_cli import (
+    ConfigError,
+    Method,
+    RaftkvError,
+    RequestT,
+    ResponseT,
+    RoutingPurpose,
+    Unavailable,
+    call_once,
+    methods,
+    resolve_endpoints,
+)
 from raftkv.common import time_limits
 from raftkv.common.early_interrupt import run_interruptibly
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
@@ -36,9 +43,10 @@ T = TypeVar("T")
 def create_client(settings: Settings) -> AsyncClient:
     """Create an SDK client for the cluster configured in `settings`."""
     from raftkv.client import AsyncClient
+    from raftkv.client.for_cli import context_of
 
     client = AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
-    client._context.pool.is_default = settings.is_endpoint_default
+    context_of(client).pool.is_default = settings.is_endpoint_default
     return client
 
 
@@ -86,12 +94,14 @@ class NodeClient:
 
     def __init__(self, settings: Settings, address: str) -> None:
         from raftkv.client import AsyncClient
+        from raftkv.client.for_cli import context_of
 
         self._timeout_s = settings.timeout_s
         self._client = AsyncClient(
             [address], timeout=settings.timeout_s, discover="none", **settings.tls_and_login_arguments
         )
-        self.pool = self._client._context.pool
+        self.context = context_of(self._client)
+        self.pool = self.context.pool
         # The cluster ID from the node's latest response, or 0 if there has been no response.
         self.cluster_id = 0
         self.headers: tuple[tuple[str, str], ...] = ()  # sent with each call
@@ -124,17 +134,17 @@ class NodeClient:
         self, method: Method[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
     ) -> ResponseT:
         """Make one call, by default with the command's timeout."""
-        from raftkv.client.calls import one_node
+        from raftkv.client.for_cli import call_endpoint
 
-        response = await one_node.call_endpoint(
-            self._client._context, self.endpoint, method, request, timeout_s or self._timeout_s, self.headers
+        response = await call_endpoint(
+            self.context, self.endpoint, method, request, timeout_s or self._timeout_s, self.headers
         )
         self.cluster_id = response.header.cluster_id or self.cluster_id
         return response
 
     async def status(self) -> StatusResponse:
         """Return the node's status."""
-        return await self.call(STATUS, StatusRequest())
+        return await self.call(methods.STATUS, StatusRequest())
 
 
 def query_endpoints(

@@ -45,12 +45,11 @@ def complete_keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
     from raftkv._pb import kv_pb2
     from raftkv.cli.common.calls import call_cluster
     from raftkv.cli.common.ranges import parse_key_range
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import RANGE
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
     start, end = parse_key_range(incomplete, range_end=None, prefix=True, from_key=False)
     request = kv_pb2.RangeRequest(key=start, range_end=end, keys_only=True, serializable=True, limit=KEYS_MAX)
-    response = call_cluster(_settings(ctx), RANGE, request, RoutingPurpose.STALE_READ)
+    response = call_cluster(_settings(ctx), methods.RANGE, request, RoutingPurpose.STALE_READ)
     if response.more:
         return []
     # Shell arguments cannot contain NUL.
@@ -62,11 +61,11 @@ def members(ctx: click.Context, incomplete: str) -> Iterable[str]:
     """Return the name of each member, or its hexadecimal id if it has no name."""
     from raftkv._pb import cluster_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.methods import MEMBER_LIST
+    from raftkv.client.for_cli import methods
 
     return [
         member.name or f"{member.ID:x}"
-        for member in call_cluster(_settings(ctx), MEMBER_LIST, cluster_pb2.MemberListRequest()).members
+        for member in call_cluster(_settings(ctx), methods.MEMBER_LIST, cluster_pb2.MemberListRequest()).members
     ]
 
 

@@ -27,8 +27,7 @@ from raftkv.common.durations import parse_seconds
 from raftkv.common.user_text import read_env_variable, split_list
 
 if TYPE_CHECKING:
-    from raftkv.client.connections.credentials import Credentials
-    from raftkv.client.connections.tls import TLS
+    from raftkv.client.for_cli import TLS, Credentials
 
 R = TypeVar("R")
 
@@ -275,7 +274,7 @@ def _default_connection() -> tuple[tuple[str, ...], Mapping[str, str]]:
 
 def _check_endpoints(endpoints: tuple[str, ...], source: str) -> None:
     """Raise ConfigError if an endpoint is invalid. `source` is the flag or variable to mention in the message."""
-    from raftkv.client.connections.addresses import parse_endpoint, refuse_credentials
+    from raftkv.client.for_cli import parse_endpoint, refuse_credentials
 
     refuse_credentials(",".join(endpoints), source)  # rejects user:password@host
     for endpoint in endpoints:

@@ -14,7 +14,7 @@ from raftkv.common import process_title
 from raftkv.common.user_text import decode_text
 
 if TYPE_CHECKING:
-    from raftkv.client.connections.credentials import Credentials
+    from raftkv.client.for_cli import Credentials
 
 # The names under which click passes --user and --password to a command.
 PARAMETERS = ("user", "password")
@@ -65,7 +65,7 @@ def credentials_from(options: Mapping[str, str | None], *, may_prompt: bool = Tr
     Raises:
         click.UsageError: the user or the password is missing.
     """
-    from raftkv.client.connections.credentials import Credentials, user_and_password_from_environment
+    from raftkv.client.for_cli import Credentials, user_and_password_from_environment
 
     # The flags take precedence over the environment.
     user, password = user_and_password_from_environment(options["user"], options["password"])

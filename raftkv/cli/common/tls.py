@@ -20,7 +20,7 @@ import click
 from raftkv.common.user_text import read_env_variable
 
 if TYPE_CHECKING:
-    from raftkv.client.connections.tls import TLS
+    from raftkv.client.for_cli import TLS
 
 # Option name -> (field name in the SDK's `TLS` class, help text).
 _FILE_OPTIONS = {
@@ -97,8 +97,7 @@ def resolve_tls_settings(endpoints: Sequence[str], flag_values: Mapping[str, str
 
 def _load(paths: Mapping[str, str], sources: Mapping[str, str]) -> TLSSettings:
     """Load the certificate files. `paths` and `sources` are keyed by option name, such as "cacert"."""
-    from raftkv.client.connections.tls import TLS
-    from raftkv.client.errors import ConfigError
+    from raftkv.client.for_cli import TLS, ConfigError
 
     try:
         tls = TLS(**{field: paths.get(name) for name, (field, _) in _FILE_OPTIONS.items()})

@@ -135,7 +135,7 @@ def cron(
     from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule
     from raftkv.cli.processes.child import check_command
     from raftkv.client import ConfigError
-    from raftkv.recipes.coordination.scheduled_task import Schedule
+    from raftkv.recipes.for_cli import Schedule
 
     times = _times(schedule, timezone)
     try:

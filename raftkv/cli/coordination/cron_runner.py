@@ -30,16 +30,13 @@ from raftkv.client import (
     ConfigError,
     Get,
     Key,
-    Leadership,
     PermissionDenied,
     Put,
     RaftkvError,
 )
-from raftkv.client.coordination.base_lock import body_of
 from raftkv.common import time_limits
-from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, JobKeys
-from raftkv.recipes.coordination.leader_task import BACKOFF
-from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
+from raftkv.recipes import JobFailed, ScheduledRun, ScheduledTask
+from raftkv.recipes.for_cli import BACKOFF, ERROR_BYTES_MAX, JobKeys, call_after_each_run, schedule_of, spare_after_loss
 
 # The most bytes of the child's stderr that a run's recorded error includes. This leaves 50 bytes of the error for the
 # exit code.
@@ -178,8 +175,8 @@ class _Runner:
         # not end, such as one that is blocked on a hung network file system.
         limit_s = self._limits.runtime_s and self._limits.runtime_s + self._limits.grace_s + KILL_WAIT_S
         scheduled = ScheduledTask(client, name, self._work, max_runtime=limit_s, **task_options)
-        scheduled._after_run = self._after_run
-        schedule = scheduled._schedule
+        call_after_each_run(scheduled, self._after_run)
+        schedule = schedule_of(scheduled)
         has_announced = False
         was_permitted = False
         while not self._is_stopping:
@@ -260,8 +257,7 @@ class _Runner:
         except asyncio.CancelledError:
             # After a loss of leadership, the SDK logs an error if the work has not ended within one TTL. Disable that
             # check and any further cancellation, because the child's grace period may be longer.
-            if isinstance(run._leadership, Leadership) and not run._leadership.held:
-                body_of(run._leadership).stop()
+            spare_after_loss(run)
             say("Warning: leadership was lost; sending SIGTERM to the command")
             await child.terminate(self._limits.grace_s)
             raise

@@ -58,12 +58,11 @@ def grant(settings: Settings, ttl: float) -> None:
     """
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import LEASE_GRANT
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
     # Send the TTL in both units: etcd reads only `TTL` (whole seconds), while raftkv prefers `ttl_ms`.
     request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl), ttl_ms=math.ceil(ttl * 1000))
-    response = call_cluster(settings, LEASE_GRANT, request, RoutingPurpose.WRITE)
+    response = call_cluster(settings, methods.LEASE_GRANT, request, RoutingPurpose.WRITE)
     print_answer(
         settings.output,
         simple=[f"lease {response.ID:016x} granted with TTL({response.TTL}s)"],
@@ -80,10 +79,11 @@ def revoke(settings: Settings, lease_id: int) -> None:
     """Revoke a lease and delete its keys."""
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import LEASE_REVOKE
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
-    response = call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), RoutingPurpose.WRITE)
+    response = call_cluster(
+        settings, methods.LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), RoutingPurpose.WRITE
+    )
     print_answer(
         settings.output,
         simple=[f"lease {lease_id:016x} revoked"],
@@ -136,9 +136,11 @@ def timetolive(settings: Settings, lease_id: int, keys: bool) -> None:
     """Show the remaining time to live of a lease. (Alias: lease ttl.)"""
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.methods import LEASE_TIME_TO_LIVE
+    from raftkv.client.for_cli import methods
 
-    response = call_cluster(settings, LEASE_TIME_TO_LIVE, lease_pb2.LeaseTimeToLiveRequest(ID=lease_id, keys=keys))
+    response = call_cluster(
+        settings, methods.LEASE_TIME_TO_LIVE, lease_pb2.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
+    )
     row = [f"{response.ID:016x}", str(response.grantedTTL), str(response.TTL)]
     if keys:
         row.append(" ".join(output.printable_text(key, hex_=settings.hex) for key in response.keys))
@@ -177,9 +179,9 @@ def list_(settings: Settings) -> None:
     """Show the ids of all leases."""
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.methods import LEASE_LEASES
+    from raftkv.client.for_cli import methods
 
-    response = call_cluster(settings, LEASE_LEASES, lease_pb2.LeaseLeasesRequest())
+    response = call_cluster(settings, methods.LEASE_LEASES, lease_pb2.LeaseLeasesRequest())
     ids = [f"{lease_status.ID:016x}" for lease_status in response.leases]
     print_answer(
         settings.output,

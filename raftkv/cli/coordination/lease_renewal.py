@@ -17,15 +17,23 @@ from raftkv._pb import lease_pb2
 from raftkv.cli.common.calls import run_coroutine
 from raftkv.cli.common.options import Settings
 from raftkv.client import AsyncClient
-from raftkv.client.calls.attempt import Attempt
-from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, error_from_fault, fault_from_rpc_error
-from raftkv.client.calls.retry import Retries
-from raftkv.client.connections.endpoint import REQUIRE_LEADER
-from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION
-from raftkv.client.errors import Unavailable
-from raftkv.client.methods import LEASE_KEEP_ALIVE
+from raftkv.client.for_cli import (
+    NO_ANSWER,
+    RENEW_INTERVAL_FRACTION,
+    RENEW_TIMEOUT_FRACTION,
+    REQUIRE_LEADER,
+    STREAM_ENDED,
+    Attempt,
+    Fault,
+    Pool,
+    Retries,
+    RoutingPurpose,
+    Unavailable,
+    context_of,
+    error_from_fault,
+    fault_from_rpc_error,
+    methods,
+)
 from raftkv.common import time_limits
 from raftkv.common.cancelling import being_cancelled
 from raftkv.rpc.grpc_library import grpc
@@ -57,7 +65,7 @@ def renewals(settings: Settings, lease_id: int) -> Generator[lease_pb2.LeaseKeep
         while True:
             started_at = time.monotonic()
             call_timeout_s = max(CALL_TIMEOUT_MIN_S, call_timeout_s)
-            response = run_coroutine(_renew(client._context.pool, lease_id, call_timeout_s, timeout_s))
+            response = run_coroutine(_renew(context_of(client).pool, lease_id, call_timeout_s, timeout_s))
             yield response
             ttl_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)  # only raftkv sends `ttl_ms`
             if ttl_s <= 0:
@@ -98,7 +106,7 @@ async def _renew(
 
 
 async def _renew_at(attempt: Attempt, lease_id: int, timeout_s: float) -> lease_pb2.LeaseKeepAliveResponse | Fault:
-    call = attempt.endpoint.open_stream(LEASE_KEEP_ALIVE, REQUIRE_LEADER + attempt.metadata)
+    call = attempt.endpoint.open_stream(methods.LEASE_KEEP_ALIVE, REQUIRE_LEADER + attempt.metadata)
     try:
         async with time_limits.timeout(timeout_s):
             # `write` raises `InvalidStateError` if the call has already ended. `read` then reports the reason.

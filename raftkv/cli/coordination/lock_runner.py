@@ -43,9 +43,7 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.coordination.queue_keys import observe_holder
-from raftkv.client.methods import RANGE
+from raftkv.client.for_cli import RoutingPurpose, context_of, methods, observe_holder
 from raftkv.common import time_limits
 
 # Exit codes of `lock` with a child command, following timeout(1).
@@ -96,7 +94,7 @@ async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock], no
                 return interrupted.exit_code
             lock_lost = asyncio.ensure_future(lock.lost.wait())
             try:
-                response = await client.call(RANGE, kv_pb2.RangeRequest(key=lock.key), RoutingPurpose.READ)
+                response = await client.call(methods.RANGE, kv_pb2.RangeRequest(key=lock.key), RoutingPurpose.READ)
                 # The lock's key is missing if the lock was just lost.
                 if response.kvs:
                     _print_holder(response, settings)
@@ -256,5 +254,5 @@ def listen(settings: Settings, name: bytes) -> None:
 async def _listen(settings: Settings, name: bytes) -> None:
     async with create_client(settings) as client:
         # If the cluster cannot be reached, the first read fails after the timeout. Later calls have no timeout.
-        async for response in observe_holder(client._context, name, settings.timeout_s, None):
+        async for response in observe_holder(context_of(client), name, settings.timeout_s, None):
             _print_holder(response, settings)

@@ -68,17 +68,15 @@ def commit_guarded(
         click.ClickException: a lock is no longer held. Nothing was written.
     """
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.calls.guards import unwrap_guarded, wrap_in_guards
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import TXN
+    from raftkv.client.for_cli import RoutingPurpose, methods, unwrap_guarded, wrap_in_guards
 
     guarded = wrap_in_guards(request, [guard.to_pb() for guard in guards])
     if long_task:
         from raftkv.cli.long_calls import write_to_cluster
 
-        response = write_to_cluster(settings, TXN, guarded, long_task)
+        response = write_to_cluster(settings, methods.TXN, guarded, long_task)
     else:
-        response = call_cluster(settings, TXN, guarded, RoutingPurpose.WRITE)
+        response = call_cluster(settings, methods.TXN, guarded, RoutingPurpose.WRITE)
     if not response.succeeded:
         keys = ", ".join(guard.key.decode("utf-8", "backslashreplace") for guard in guards)
         raise click.ClickException(f"lock lost: {keys} is no longer held with this token; nothing was written")

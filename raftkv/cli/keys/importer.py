@@ -19,9 +19,7 @@ from raftkv.cli.keys.key_file import Entry
 from raftkv.cli.printing import output
 from raftkv.cli.printing.progress import ShowProgress
 from raftkv.client import Client, InvalidRequest, QuotaExceeded, RequestTooLarge, Unauthenticated
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.kv import TXN_OPS_MAX
-from raftkv.client.methods import PUT, TXN
+from raftkv.client.for_cli import TXN_OPS_MAX, RoutingPurpose, methods
 
 BATCH_BYTES = 512 << 10
 
@@ -113,7 +111,9 @@ class Importer:
         """Compare `batch` with the cluster's keys, update `counts`, and return the entries that must be written."""
         request = TxnRequest(success=[RequestOp(request_range=RangeRequest(key=entry.key)) for entry in batch])
         writes = []
-        for entry, read in zip(batch, self._client.call(TXN, request, RoutingPurpose.READ).responses, strict=True):
+        for entry, read in zip(
+            batch, self._client.call(methods.TXN, request, RoutingPurpose.READ).responses, strict=True
+        ):
             if not (stored := read.response_range.kvs):
                 self.counts.created += 1
                 writes.append(entry)
@@ -130,7 +130,7 @@ class Importer:
         # Have the cluster check these puts without running them. It checks both branches of a transaction, but never
         # runs `failure` if there are no comparisons.
         puts = [RequestOp(request_put=PutRequest(key=entry.key)) for entry in batch]
-        self._client.call(TXN, TxnRequest(failure=puts), RoutingPurpose.WRITE)
+        self._client.call(methods.TXN, TxnRequest(failure=puts), RoutingPurpose.WRITE)
 
     def _rehearse_size(self, batch: list[Entry]) -> None:
         """Check that the cluster accepts a request as large as the one that would write `batch`, without writing it.
@@ -140,7 +140,7 @@ class Importer:
         size = self._request(batch).ByteSize()
         request = TxnRequest(failure=[RequestOp(request_put=PutRequest(key=batch[0].key, value=bytes(size)))])
         request.failure[0].request_put.value = bytes(max(2 * size - request.ByteSize(), 0))
-        self._client.call(TXN, request, RoutingPurpose.WRITE)
+        self._client.call(methods.TXN, request, RoutingPurpose.WRITE)
 
     def _request(self, batch: list[Entry]) -> PutRequest | TxnRequest:
         puts = [PutRequest(key=entry.key, value=entry.value) for entry in batch]
@@ -153,9 +153,9 @@ class Importer:
     def _write(self, batch: list[Entry]) -> None:
         request = self._request(batch)
         if isinstance(request, PutRequest):
-            self._client.call(PUT, request, RoutingPurpose.WRITE)
+            self._client.call(methods.PUT, request, RoutingPurpose.WRITE)
             self.written += 1
-        elif self._client.call(TXN, request, RoutingPurpose.WRITE).succeeded:
+        elif self._client.call(methods.TXN, request, RoutingPurpose.WRITE).succeeded:
             self.written += len(batch)
         elif len(batch) > 1:
             # Another client has created one of the keys since `check`. Retry the entries one by one, so that only the

@@ -81,8 +81,7 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     If the condition of --if-absent or --if-revision does not hold, nothing is written, and the exit code is 4.
     """
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import PUT
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
     if options["ttl"] and (options["lease"] or options["ignore_lease"]):
         raise click.UsageError("--ttl cannot be combined with --lease or --ignore-lease")
@@ -96,7 +95,7 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     elif options["guards"]:
         response = _guarded_put(settings, request, options["guards"])
     else:
-        response = call_cluster(settings, PUT, request, RoutingPurpose.WRITE)
+        response = call_cluster(settings, methods.PUT, request, RoutingPurpose.WRITE)
     print_answer(
         settings.output,
         simple=output.put_lines(response, hex_=settings.hex),
@@ -153,9 +152,7 @@ def _conditional_put(
     from raftkv._pb import kv_pb2, lease_pb2
     from raftkv.cli.common.calls import call_cluster
     from raftkv.cli.keys.guards import commit_guarded
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.errors import RaftkvError
-    from raftkv.client.methods import LEASE_REVOKE, TXN
+    from raftkv.client.for_cli import RaftkvError, RoutingPurpose, methods
 
     expected = options["if_revision"] or 0
     guards = options["guards"]
@@ -164,14 +161,18 @@ def _conditional_put(
     txn.success.add(request_put=request)
     txn.failure.add(request_range=kv_pb2.RangeRequest(key=request.key, keys_only=True))
     response = (
-        commit_guarded(settings, txn, guards) if guards else call_cluster(settings, TXN, txn, RoutingPurpose.WRITE)
+        commit_guarded(settings, txn, guards)
+        if guards
+        else call_cluster(settings, methods.TXN, txn, RoutingPurpose.WRITE)
     )
     if response.succeeded:
         return _put_response(response)
     if options["ttl"]:
         # Revoke the unused lease. Otherwise, a script that keeps retrying the put would pile up leases.
         with contextlib.suppress(RaftkvError):
-            call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=request.lease), RoutingPurpose.WRITE)
+            call_cluster(
+                settings, methods.LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=request.lease), RoutingPurpose.WRITE
+            )
     current = response.responses[0].response_range.kvs
     state = f"exists, and was last changed in revision {current[0].mod_revision}" if current else "does not exist"
     print_error(f"condition failed: {key!r} {state}; nothing was written")
@@ -248,8 +249,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     escapes. Line breaks and tabs are escaped too, unless you pass --raw.
     """
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import RANGE
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
     if options["raw"]:
         _check_raw(settings, range_end, options)
@@ -257,7 +257,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
         raise click.UsageError("--print-value-only requires the output format 'simple'")
     request = range_request(key, range_end, options)
     response = call_cluster(
-        settings, RANGE, request, RoutingPurpose.STALE_READ if request.serializable else RoutingPurpose.READ
+        settings, methods.RANGE, request, RoutingPurpose.STALE_READ if request.serializable else RoutingPurpose.READ
     )
     if options["raw"]:
         if not response.kvs:
@@ -328,8 +328,7 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     command and repeat it.
     """
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import DELETE_RANGE
+    from raftkv.client.for_cli import RoutingPurpose, methods
 
     request = delete_request(key, range_end, options)
     # The range from "\0" to "\0" covers all keys.
@@ -340,9 +339,9 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     elif request.range_end:
         from raftkv.cli.long_calls import write_to_cluster
 
-        response = write_to_cluster(settings, DELETE_RANGE, request, "deleting")
+        response = write_to_cluster(settings, methods.DELETE_RANGE, request, "deleting")
     else:
-        response = call_cluster(settings, DELETE_RANGE, request, RoutingPurpose.WRITE)
+        response = call_cluster(settings, methods.DELETE_RANGE, request, RoutingPurpose.WRITE)
     summary = ("DELETED", "REVISION"), [(str(response.deleted), str(response.header.revision))]
     print_answer(
         settings.output,
@@ -385,16 +384,14 @@ def compact(settings: Settings, revision: int, physical: bool, if_needed: bool) 
     from raftkv._pb import kv_pb2
     from raftkv.cli import long_calls
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.errors import Compacted
-    from raftkv.client.methods import COMPACT
+    from raftkv.client.for_cli import Compacted, RoutingPurpose, methods
 
     request = kv_pb2.CompactionRequest(revision=revision, physical=physical)
     try:
         if physical:
-            response = long_calls.write_to_cluster(settings, COMPACT, request, "compacting")
+            response = long_calls.write_to_cluster(settings, methods.COMPACT, request, "compacting")
         else:
-            response = call_cluster(settings, COMPACT, request, RoutingPurpose.WRITE)
+            response = call_cluster(settings, methods.COMPACT, request, RoutingPurpose.WRITE)
     except Compacted:
         if not if_needed:
             raise
@@ -418,9 +415,11 @@ def _confirm_delete_all(settings: Settings) -> None:
         return
     from raftkv._pb import kv_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.methods import RANGE
+    from raftkv.client.for_cli import methods
 
     # In etcd's API, the range from b"\0" to b"\0" covers all keys.
-    count = call_cluster(settings, RANGE, kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)).count
+    count = call_cluster(
+        settings, methods.RANGE, kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
+    ).count
     if count and not click.confirm(f"KEY is empty: delete all {count} keys of the cluster?", err=True):
         raise click.ClickException("nothing was deleted")

@@ -65,7 +65,7 @@ def ls(settings: Settings, folder: str, recursive: bool, size: bool) -> None:
 def _list(client: Client, name: bytes, recursive: bool) -> Iterator[list[Name]]:
     from raftkv.cli.keys.pages import read_pages
     from raftkv.client import PermissionDenied
-    from raftkv.client.keys import prefix_end
+    from raftkv.client.for_cli import prefix_end
 
     prefix = name if not name or name.endswith(b"/") else name + b"/"
 

@@ -10,9 +10,7 @@ from collections.abc import Callable, Iterator
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
 from raftkv.cli.common.options import Settings
 from raftkv.client import Client, RequestTooLarge, Timeout
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.keys import FROM_KEY, prefix_end
-from raftkv.client.methods import RANGE
+from raftkv.client.for_cli import FROM_KEY, RoutingPurpose, methods, prefix_end
 
 FIRST_PAGE_KEYS = 8
 PAGE_KEYS_MAX = 1000
@@ -54,7 +52,7 @@ def read_pages(
     )
     while True:
         try:
-            page = client.call(RANGE, request, RoutingPurpose.READ)
+            page = client.call(methods.RANGE, request, RoutingPurpose.READ)
         except RequestTooLarge:
             if request.limit == 1:
                 raise

@@ -13,9 +13,7 @@ from raftkv.cli.common.options import Settings
 from raftkv.cli.keys.key_file import json_field
 from raftkv.cli.printing import output
 from raftkv.client import Client, PermissionDenied, RaftkvError
-from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.keys import prefix_end
-from raftkv.client.methods import Method
+from raftkv.client.for_cli import Method, RoutingPurpose, prefix_end
 
 _SIZES = Method("/raftkv.v1.Usage/Sizes", SizesRequest.SerializeToString, SizesResponse.FromString)
 _COLUMNS = ("KEYS", "CURRENT", "HISTORY", "TOTAL", "NAME")

@@ -86,14 +86,12 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
 def _commit(settings: Settings, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
     from raftkv._pb import kv_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.errors import RequestTooLarge
-    from raftkv.client.methods import PUT, TXN
+    from raftkv.client.for_cli import RequestTooLarge, RoutingPurpose, methods
 
     operations = (*request.success, *request.failure)
     read_only = all(op.HasField("request_range") for op in operations)
     try:
-        return call_cluster(settings, TXN, request, RoutingPurpose.READ if read_only else RoutingPurpose.WRITE)
+        return call_cluster(settings, methods.TXN, request, RoutingPurpose.READ if read_only else RoutingPurpose.WRITE)
     except RequestTooLarge:
         if len(operations) != 1:
             raise
@@ -103,7 +101,7 @@ def _commit(settings: Settings, request: kv_pb2.TxnRequest) -> kv_pb2.TxnRespons
             raise
     # Retry the oversized transaction as a plain put. A transaction adds a few bytes, so the largest values fit only in
     # a plain put.
-    done = call_cluster(settings, PUT, put, RoutingPurpose.WRITE)
+    done = call_cluster(settings, methods.PUT, put, RoutingPurpose.WRITE)
     return kv_pb2.TxnResponse(header=done.header, succeeded=True, responses=[kv_pb2.ResponseOp(response_put=done)])
 
 

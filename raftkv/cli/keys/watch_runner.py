@@ -19,7 +19,7 @@ from raftkv.cli.common.options import Settings
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.client import Compacted, RaftkvError, WatchBatch
-from raftkv.client.coordination.watch import WATCH_ID, Watch, WatchStream
+from raftkv.client.for_cli import WATCH_ID, Watch, WatchStream, context_of
 
 EVENT_TYPES = {common_pb2.Event.PUT: "PUT", common_pb2.Event.DELETE: "DELETE"}
 
@@ -38,10 +38,8 @@ class _MessageStream(WatchStream):
     # The header of the most recent response, with or without events.
     header = common_pb2.ResponseHeader()
 
-    async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
-        """Handle a response from the node at `address`. Return False if the node has cancelled the watch."""
+    def on_response(self, response: watch_pb2.WatchResponse) -> None:
         self.header = response.header
-        return await super()._handle(response, address)
 
     def make_batch(
         self, events: Sequence[common_pb2.Event], revision: int, header: common_pb2.ResponseHeader
@@ -70,7 +68,7 @@ async def show_events(
     request.watch_id = WATCH_ID
     async with create_client(settings) as client:
         # The stream needs two of the client's internals: its connection pool and its key prefix (`namespace`).
-        context = client._context
+        context = context_of(client)
         stream = _MessageStream(context.pool_slot, context.namespace, request)
         try:
             async with Watch(context.pool_slot, stream, settings.timeout_s, show_progress) as watch:

@@ -22,7 +22,7 @@ from pathlib import Path
 import click
 
 from raftkv.cli.signals import signals_delayed
-from raftkv.client.new_file import O_BINARY, NewFile, write_all
+from raftkv.client.for_cli import O_BINARY, NewFile, write_all
 from raftkv.common import standard_streams
 
 WriteFunction = Callable[[bytes], None]

@@ -558,6 +558,7 @@ class WatchStream:
 
     async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
         """Handle a response of the node at `address`. Returns False if the node has cancelled the watch."""
+        self.on_response(response)
         if response.canceled:
             if response.compact_revision:
                 # The node reports a compaction. Fail the watch even if its keys look unchanged: a restore may have
@@ -672,6 +673,9 @@ class WatchStream:
         for queue in self._queues:
             queue.on_created(self.next_revision)
         self._share(may_become_shared=self.next_revision == store_revision + 1)
+
+    def on_response(self, response: watch_pb2.WatchResponse) -> None:
+        """Observe a response before the stream handles it. `raftkv watch` overrides this method and `make_batch`."""
 
     def make_batch(
         self, events: Sequence[common_pb2.Event], revision: int, header: common_pb2.ResponseHeader

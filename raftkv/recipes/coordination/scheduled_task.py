@@ -51,7 +51,7 @@ from raftkv.client import (
     TxnResult,
     Unavailable,
 )
-from raftkv.client.for_recipes import check_seconds
+from raftkv.client.for_recipes import body_of, check_seconds
 from raftkv.common import time_limits
 from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import ctrl_c
@@ -599,8 +599,7 @@ class ScheduledTask(Named):
             client, self._schedule.keys.election, self._run_as_leader, value=owner, ttl=ttl, record=False
         )
         self._leader_task._expendable = self._schedule.keys
-        # This hook lets `raftkv cron` stop between two runs.
-        self._after_run: Callable[[], object] = lambda: None
+        self._after_run: list[Callable[[], object]] = []
 
     async def __aenter__(self) -> Self:
         await self._leader_task.__aenter__()
@@ -648,7 +647,8 @@ class ScheduledTask(Named):
                         # `work` has swallowed the cancellation, so raise it again.
                         raise asyncio.CancelledError
                 finally:
-                    self._after_run()
+                    for callback in self._after_run:
+                        callback()
         finally:
             await shift.close()
 
@@ -662,3 +662,19 @@ class ScheduledTask(Named):
 def now() -> datetime:
     """Return the time by this machine's clock."""
     return datetime.now(UTC)
+
+
+def schedule_of(task: ScheduledTask) -> Schedule:
+    """Return the schedule of `task`."""
+    return task._schedule
+
+
+def call_after_each_run(task: ScheduledTask, callback: Callable[[], object]) -> None:
+    """Make `task` call `callback` whenever it has finished with a run, so that `raftkv cron` can stop between two."""
+    task._after_run.append(callback)
+
+
+def spare_after_loss(run: ScheduledRun) -> None:
+    """If `run` has lost its leadership, let its work take its time to end: cancel it no more, and log no error."""
+    if isinstance(run._leadership, Leadership) and not run._leadership.held:
+        body_of(run._leadership).stop()

@@ -33,7 +33,7 @@ from raftkv.cli.keys.watch import watch
 from raftkv.cli.keys.watch_runner import show
 from raftkv.cli.processes.child import Child
 from raftkv.cli.signals import Interrupted, Signals
-from raftkv.client import Guard
+from raftkv.client import Guard, methods
 from tests.support.commands import cli_runner, run_raftkv
 from tests.support.waiting import eventually
 
@@ -209,7 +209,7 @@ def test_renewals_wait_longer_for_a_slow_node(monkeypatch: pytest.MonkeyPatch) -
         answer, lease_pb2.LeaseKeepAliveRequest.FromString, lease_pb2.LeaseKeepAliveResponse.SerializeToString
     )
     server = grpc.server(ThreadPoolExecutor(8))
-    service, _, method = lease_renewal.LEASE_KEEP_ALIVE.path.strip("/").partition("/")
+    service, _, method = methods.LEASE_KEEP_ALIVE.path.strip("/").partition("/")
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, {method: handler}),))
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
