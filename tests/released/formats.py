@@ -15,14 +15,14 @@ CONSTANT = re.compile(r"^((?:[A-Z_]*_)?(?:FORMAT|MAGIC|LEVEL|VERSION)(?:_?V?\d+)
 # format of its own, so a new kind of file is noticed too.
 KINDS = {
     r"storage\.(log\.)?keys\.": "log",
-    r"state\.keys\.": "state",
+    r"state\.(layout\.)?keys\.": "state",
     r"state\.commands\.": "commands",
     r"storage\.(snapshot_|snapshots\.)format\.": "snapshot",
     r"server\.snapshots\.portable\.": "portable_backup",
     r"storage\.watermark\.": "watermark",
     r"local\.layout\.|common\.stored_cluster\.": "local_cluster",
-    r"state\.hashing\.": "replica_hash",
-    r"state\.consistency\.": "scrub_digest",
+    r"state\.(integrity\.)?hashing\.": "replica_hash",
+    r"state\.(integrity\.)?consistency\.": "scrub_digest",
     r"replica\.levels\.|server\.peers\.greeting\.|.*FEATURE_LEVEL$": "feature_levels",
 }
 NOT_OURS = {"storage.etcd.bolt._MAGIC", "storage.etcd.bolt._FORMAT", "storage.leveldb.files._LAST_LEVEL"}

@@ -12,22 +12,22 @@ from raftkv.state.transactions.known_fields import KnownFields
 # For each message: the shortcuts that read it, and the fields and enum values that they were written for.
 REVIEWED: dict[type[Message], tuple[str, str]] = {
     PutRequest: (
-        "state/plain_puts.py and state/simple_txns.py",
+        "state/transactions/plain_puts.py and state/transactions/simple_txns.py",
         "key value lease prev_kv ignore_value ignore_lease guards",
     ),
-    Guard: ("state/plain_puts.py", "key token"),
-    DeleteRangeRequest: ("state/simple_txns.py", "key range_end prev_kv guards"),
-    TxnRequest: ("state/simple_txns.py", "compare success failure guards"),
-    RequestOp: ("state/simple_txns.py", "request_range request_put request_delete_range request_txn"),
+    Guard: ("state/transactions/plain_puts.py", "key token"),
+    DeleteRangeRequest: ("state/transactions/simple_txns.py", "key range_end prev_kv guards"),
+    TxnRequest: ("state/transactions/simple_txns.py", "compare success failure guards"),
+    RequestOp: ("state/transactions/simple_txns.py", "request_range request_put request_delete_range request_txn"),
     Compare: (
-        "state/simple_txns.py",
+        "state/transactions/simple_txns.py",
         (
             "result target key version create_revision mod_revision value lease range_end "
             "EQUAL GREATER LESS NOT_EQUAL VERSION CREATE MOD VALUE LEASE"
         ),
     ),
     RangeRequest: (
-        "`read_range` and `_first_in_index` in state/ranges.py, and `range_stream` in server/services/kv.py",
+        "`read_range` and `_first_in_index` in state/reading/ranges.py, and `range_stream` in server/services/kv.py",
         (
             "key range_end limit revision sort_order sort_target serializable keys_only count_only min_mod_revision "
             "max_mod_revision min_create_revision max_create_revision max_staleness_us min_revision "
