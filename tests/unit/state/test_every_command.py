@@ -188,8 +188,10 @@ def describe(result):
 
 def apply_twice(name, alarm, caller, digest):
     """Apply a sample twice to a fresh copy of the state, add the effects to `digest`, and name the first result."""
-    # Without a quota, the first user, role or quota raises the format of the state, and a jump in a wrapper is quick.
-    has_quota = not name.startswith(("AUTH_CHANGE", "QUOTA_SET", "REVISION_JUMP"))
+    # Without a quota, the first user, role or quota raises the format of the state. No node wraps a jump, and with a
+    # quota, 0.10.0 would visit each revision that such a jump skips.
+    is_wrapped_jump = name.startswith("REVISION_JUMP") and caller not in ("auth-off", "anonymous")
+    has_quota = not (name.startswith(("AUTH_CHANGE", "QUOTA_SET")) or is_wrapped_jump)
     kv = prepared(alarm, has_auth=caller != "auth-off", has_quota=has_quota)
     machine = StateMachine(kv.store.copy())
     # This call loads the session into memory, which the fast path for puts needs.
