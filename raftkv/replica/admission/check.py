@@ -1,6 +1,6 @@
 """`AdmissionCheck` checks each peer before its terms, votes or entries count, and decides whether this node may serve.
 
-A *rival* is a peer of another `Lineage`, whose data stems from another bootstrap, restore or recovery. Its
+A *rival* is a peer of another lineage, which means that its data stems from another bootstrap, restore or recovery. Its
 streams are refused. `STATES` lists the consequences for this node.
 
 Only an operator makes a node give up data that may hold acknowledged writes: by an invitation (`member replace`), or

@@ -3,6 +3,7 @@
 Replicas of different versions apply the same log, so neither a released row nor its functions may change a result. A
 version that lacks a kind refuses it, and thereby diverges. Nodes must therefore not propose a new kind until all
 members know it, as `raftkv.server.services.restrictions` ensures for users, roles and quotas.
+docs/internals/storage.md lists the steps for adding a kind.
 
 Each function parses the payload itself, and raises DecodeError before it changes anything. The executor turns that
 error into the refusal MALFORMED. A function whose work has no bound is a generator; see `raftkv.state.steps`.
