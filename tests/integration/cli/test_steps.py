@@ -146,7 +146,7 @@ def test_cron_reaps_orphans_as_the_first_process_of_a_container(shell):
 @pytest.mark.parametrize("prefix", ["", INNER_LOCK], ids=["plain", "nested"])
 def test_a_system_without_subreapers_finds_an_orphan_by_its_guard(shell, in_terminal, prefix):
     """raftkv cannot adopt orphans, as on macOS. It recognizes the step by RAFTKV_GUARD in its environment."""
-    run_raftkv_after(shell, "from raftkv.cli.common import orphans; orphans._PR_SET_CHILD_SUBREAPER = -1")
+    run_raftkv_after(shell, "from raftkv.cli.processes import orphans; orphans._PR_SET_CHILD_SUBREAPER = -1")
     shell.start(f"{prefix} sh -c '(./step &); sleep 600'", in_terminal)
     check_that_one_sigterm_stops_the_step_in_good_order(shell)
 
@@ -466,7 +466,7 @@ def test_a_step_beside_a_nested_lock_belongs_to_the_outer_one(shell, in_terminal
 def test_a_loss_during_the_wait_for_a_nested_lock_kills_its_step(shell, in_terminal, runner):
     """The outer raftkv waits for the inner one without a limit, but only while it has its own lock."""
     # The inner raftkv gets enough time to release its lock, even on a busy machine.
-    run_raftkv_after(shell, "from raftkv.cli.common import stopping; stopping.RELEASE_WAIT_S = 60")
+    run_raftkv_after(shell, "from raftkv.cli.processes import stopping; stopping.RELEASE_WAIT_S = 60")
     shell.start(f"{INNER_LOCK} ./step", in_terminal, grace="10ms", runner=runner)
     shell.pid()
     shell.stop("SIGTERM")
