@@ -37,7 +37,7 @@ MINIMUM_OF_LATER_RELEASES = (288, 0)
 
 # A single node cannot lose its leadership on a busy machine. Several need long timeouts, which are not for all tests:
 # a lease lasts at least three election timeouts.
-ONE_NODE = {"PYTEST_ADDOPTS": "--raftkv-nodes=1"}
+ONE_NODE = "--raftkv-nodes=1"
 PATIENT_NODES = {"RAFTKV_HEARTBEAT_MS": "400", "RAFTKV_ELECTION_MS": "2000"}
 # These start their own clusters, on free ports, and check their own results.
 ARGUMENTS = {
@@ -89,12 +89,15 @@ def verdicts_of(
     return verdicts_of
 
 
-def run_tests(folder: Path, tests: list[str], report: Path, variables: dict[str, str]) -> dict[str, str]:
+def run_tests(folder: Path, tests: list[str], report: Path, one_node: bool) -> dict[str, str]:
     """Return how each case has failed, or "" if it has passed. A new warning breaks no program, so it is no error."""
     if not tests:
         return {}
     options = ["-q", "-m", "not system", "-o", "filterwarnings=", "-o", "junit_family=xunit1", f"--junitxml={report}"]
     options += ["--tb=short", "--timeout=300", "--timeout-method=signal"]
+    # PYTEST_ADDOPTS would also reach a program under test that runs pytest without raftkv's plugin.
+    options += [ONE_NODE] if one_node else []
+    variables = {} if one_node else PATIENT_NODES
     inherited = {name: value for name, value in environment().items() if not name.startswith("PYTEST_")}
     # The rules leave out fixed addresses. Should they miss one, nothing else listens in a network namespace of our own.
     done = subprocess.run(
@@ -146,13 +149,13 @@ def test_the_tests_of_a_release_pass(
     others = [None, *RELEASED[: RELEASED.index(version)]]
     elsewhere = {verdict.fingerprint for other in others for verdict in verdicts_of(other).values()}
     results: dict[str, str] = {}
-    for one_node, variables in {True: ONE_NODE, False: PATIENT_NODES}.items():
+    for one_node in (True, False):
         tests = [
             test
             for test, verdict in chosen.items()
             if verdict.suits_one_node == one_node and verdict.fingerprint not in elsewhere
         ]
-        results |= run_tests(files_of(version), tests, tmp_path / f"{one_node}.xml", variables)
+        results |= run_tests(files_of(version), tests, tmp_path / f"{one_node}.xml", one_node)
 
     passed = list(results.values()).count("")
     print(f"functions: {dict(counts)}; cases: {len(results)} run, {passed} passed")
