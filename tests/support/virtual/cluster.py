@@ -248,8 +248,13 @@ class Cluster:
         """Start a new cluster, and wait until every node serves and has published its addresses."""
         for number in range(1, count + 1):
             self.add(number, count, **settings).start()
-        apis = [member.node.api for member in self.members]
-        while any(api.not_serving_reasons or len(api.machine.members) < count for api in apis):  # noqa: ASYNC110
+
+        def is_ready(member: Member) -> bool:
+            # A founder may restart itself meanwhile, which gives the member a new `node`.
+            api = member.node.api
+            return not api.not_serving_reasons and len(api.machine.members) >= count
+
+        while not all(map(is_ready, self.members)):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         return self.members
 

@@ -28,6 +28,16 @@ async def test_a_client_writes_through_the_crash_and_the_stop_of_a_leader(virtua
         assert (await client.get("k")).version == 3
 
 
+async def test_the_start_of_a_cluster_waits_for_the_latest_process_of_each_member(virtual: Cluster) -> None:
+    """A founder can restart during the first elections, and its first process then never serves."""
+    starting = asyncio.create_task(virtual.start(3))
+    await asyncio.sleep(0.1)
+    await virtual.members[0].stop()
+    virtual.members[0].start()
+    members = await asyncio.wait_for(starting, 30)
+    assert not any(member.node.api.not_serving_reasons for member in members)
+
+
 async def test_a_firewall_that_refuses_connections_deposes_nobody(virtual: Cluster) -> None:
     """One follower's connections are reset and then refused, so it suspects that the leader's process is gone.
 
