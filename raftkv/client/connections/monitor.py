@@ -60,6 +60,8 @@ class ClusterMonitor:
         self._announced = (0, 0)
         self._watchdogs: dict[Endpoint, Watchdog] = {}
         self._cancels: dict[Endpoint, Callable[[], None]] = {}
+        # The channels that have been replaced, and are not closed yet.
+        self._replaced: dict[grpc.aio.Channel, None] = {}  # an ordered set
 
     def start(self) -> None:
         """Start connecting to the endpoints, and start the tasks that monitor them."""
@@ -87,6 +89,11 @@ class ClusterMonitor:
         """End the tasks and the streams of an endpoint that is no longer used."""
         self._cancels.pop(endpoint)()
         endpoint.cancel_streams()
+
+    async def close_replaced_channels(self) -> None:
+        """Close each replaced channel that is still open, because its task was cancelled before it began."""
+        for channel in tuple(self._replaced):
+            await self._close_replaced(channel)
 
     def on_late(self, endpoint: Endpoint, timeout_s: float) -> None:
         """Handle a late response: probe the connection, and check whether its node is still the leader."""
@@ -189,7 +196,8 @@ class ClusterMonitor:
             watchdog = await self._watch(endpoint, redials=0)
             while (fresh := watchdog.replacement) is not None:
                 LOG.info("raftkv client: a new connection to %s does better than the old one", endpoint.label)
-                pool.tasks.spawn(partial(_drain, endpoint.channel), "drain")
+                self._replaced[endpoint.channel] = None
+                pool.tasks.spawn(partial(self._drain, endpoint.channel), "drain")
                 endpoint.use(fresh.channel)
                 endpoint.cancel_streams(and_pinned=True)
                 pool.view.on_connected(endpoint, fresh.round_trip_s)
@@ -274,13 +282,17 @@ class ClusterMonitor:
             self._cancels.pop(bypass)()
             self._pool.wake_waiters()
 
+    async def _drain(self, channel: grpc.aio.Channel) -> None:
+        """Close a replaced channel once its calls have ended, or after `DRAIN_S`.
 
-async def _drain(channel: grpc.aio.Channel) -> None:
-    """Close a replaced channel once its calls have ended, or after `DRAIN_S`.
+        A write without a session cannot be repeated on the new connection, but may still get its response on the old
+        one.
+        """
+        try:
+            await channel.close(DRAIN_S)
+        finally:
+            await self._close_replaced(channel)
 
-    A write without a session cannot be repeated on the new connection, but may still get its response on the old one.
-    """
-    try:
-        await channel.close(DRAIN_S)
-    finally:
+    async def _close_replaced(self, channel: grpc.aio.Channel) -> None:
+        self._replaced.pop(channel, None)
         await channel.close()

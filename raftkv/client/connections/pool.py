@@ -302,6 +302,7 @@ class Pool:
     async def _close_channels(self) -> None:
         for endpoint in self.endpoints:
             await endpoint.channel.close()
+        await self.monitor.close_replaced_channels()
 
     def replace_channels(self) -> None:
         """Give each endpoint a new channel, after `stop_tasks` has closed the old ones."""

@@ -23,6 +23,7 @@ import random
 import pytest
 
 from raftkv import AsyncClient, DeadlineExceeded, NoLeaderInTime, OutcomeUnknown, Timeout, Unavailable
+from raftkv.client.connections.watchdog import Watchdog
 from raftkv.rpc import redialing
 from raftkv.rpc.methods import MethodServer
 from tests.support.virtual.loop import running
@@ -52,6 +53,33 @@ async def test_forgotten_connections_are_replaced(virtual, size, calls):
         # A status call needs a new connection to every node, so it may take longer.
         assert not calls or app.longest_s() < (4 if calls == ("status",) else 2.5)
         assert [each.state.name for each in states] == ["CONNECTED"]
+
+
+@pytest.mark.parametrize("turns", range(8))
+async def test_a_client_that_is_closed_as_it_replaces_a_connection_leaves_nothing_behind(virtual, monkeypatch, turns):
+    """`close` begins a few iterations of the event loop after a redial, and closes both connections.
+
+    For one value of `turns`, it cancels the task that should close the old connection before that task has begun.
+    """
+    await virtual.start(1)
+    tasks = asyncio.all_tasks()
+    has_redialed = asyncio.Event()
+    redial = Watchdog._redial
+
+    async def redial_and_tell(watchdog):
+        await redial(watchdog)
+        has_redialed.set()
+
+    monkeypatch.setattr(Watchdog, "_redial", redial_and_tell)
+    async with virtual.client() as client:
+        await client.range("k", prefix=True)
+        virtual.network.forget("clients")
+        with pytest.raises(DeadlineExceeded):
+            await client.range("k", prefix=True, timeout=0.5)
+        await has_redialed.wait()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+    assert asyncio.all_tasks() == tasks
 
 
 @pytest.mark.slow
