@@ -60,8 +60,8 @@ class ClusterMonitor:
         self._announced = (0, 0)
         self._watchdogs: dict[Endpoint, Watchdog] = {}
         self._cancels: dict[Endpoint, Callable[[], None]] = {}
-        # The channels that have been replaced, and are not closed yet.
-        self._replaced: dict[grpc.aio.Channel, None] = {}  # an ordered set
+        # The replaced channels that their tasks have not closed. A task that is cancelled before it begins never does.
+        self.replaced_channels: Final[list[grpc.aio.Channel]] = []
 
     def start(self) -> None:
         """Start connecting to the endpoints, and start the tasks that monitor them."""
@@ -89,11 +89,6 @@ class ClusterMonitor:
         """End the tasks and the streams of an endpoint that is no longer used."""
         self._cancels.pop(endpoint)()
         endpoint.cancel_streams()
-
-    async def close_replaced_channels(self) -> None:
-        """Close each replaced channel that is still open, because its task was cancelled before it began."""
-        for channel in tuple(self._replaced):
-            await self._close_replaced(channel)
 
     def on_late(self, endpoint: Endpoint, timeout_s: float) -> None:
         """Handle a late response: probe the connection, and check whether its node is still the leader."""
@@ -196,7 +191,7 @@ class ClusterMonitor:
             watchdog = await self._watch(endpoint, redials=0)
             while (fresh := watchdog.replacement) is not None:
                 LOG.info("raftkv client: a new connection to %s does better than the old one", endpoint.label)
-                self._replaced[endpoint.channel] = None
+                self.replaced_channels.append(endpoint.channel)
                 pool.tasks.spawn(partial(self._drain, endpoint.channel), "drain")
                 endpoint.use(fresh.channel)
                 endpoint.cancel_streams(and_pinned=True)
@@ -291,8 +286,5 @@ class ClusterMonitor:
         try:
             await channel.close(DRAIN_S)
         finally:
-            await self._close_replaced(channel)
-
-    async def _close_replaced(self, channel: grpc.aio.Channel) -> None:
-        self._replaced.pop(channel, None)
-        await channel.close()
+            await channel.close()
+            self.replaced_channels.remove(channel)

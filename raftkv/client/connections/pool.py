@@ -28,6 +28,7 @@ The client's `ConnectionState` changes as follows:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import logging
 import os
@@ -299,10 +300,12 @@ class Pool:
         """Disconnect, and stop the background tasks. Leases, sessions and waiting calls resume after `start_tasks`."""
         self.tasks.stop(then=self._close_channels)
 
+    def _channels(self) -> list[grpc.aio.Channel]:
+        return [*(endpoint.channel for endpoint in self.endpoints), *self.monitor.replaced_channels]
+
     async def _close_channels(self) -> None:
-        for endpoint in self.endpoints:
-            await endpoint.channel.close()
-        await self.monitor.close_replaced_channels()
+        for channel in self._channels():
+            await channel.close()
 
     def replace_channels(self) -> None:
         """Give each endpoint a new channel, after `stop_tasks` has closed the old ones."""
@@ -391,12 +394,24 @@ class Pool:
             return
         self._lifecycle.close()
         try:
+            await self._end_sessions_and_tasks()
+            await self._close_channels()
+        except asyncio.CancelledError:
+            # The pool counts as closed, so no later `close` would disconnect it.
+            for channel in self._channels():
+                # anyio cancels every further wait too, but a channel disconnects before it waits.
+                with contextlib.suppress(asyncio.CancelledError):
+                    await channel.close()
+            self._set_state(ConnectionState.LOST)
+            raise
+        self._set_state(ConnectionState.LOST)
+
+    async def _end_sessions_and_tasks(self) -> None:
+        try:
             await self.participants.disconnect()
         finally:
             self._close_tasks()
         await self.shutdown.close()
-        await self._close_channels()
-        self._set_state(ConnectionState.LOST)
 
     # --- for calls --------------------------------------------------------------------------------------------------
 

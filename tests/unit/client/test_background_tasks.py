@@ -9,7 +9,7 @@ import contextlib
 
 import pytest
 
-from raftkv import LockLost, RaftkvError
+from raftkv import ConnectionState, LockLost, RaftkvError
 from raftkv.client.coordination.keepalive import LeaseKeepAlive
 
 TTL_S = 6
@@ -122,3 +122,26 @@ async def test_a_client_reports_that_its_renewals_have_ended_with_an_unrequested
         with pytest.raises(RaftkvError, match="the task 'leases' awaited something that was cancelled"):
             await client.lock("next").acquire()
     assert "background work failed" in caplog.text
+
+
+@pytest.mark.parametrize("turns", range(1, 14))
+@pytest.mark.parametrize("cancellations", [1, 20], ids=["asyncio", "anyio"])
+async def test_a_close_that_is_cancelled_still_disconnects(virtual, caplog, cancellations, turns):
+    """The cancellation comes `turns` iterations of the event loop into `close`. anyio repeats it at every wait."""
+    await virtual.start(3)
+    tasks = asyncio.all_tasks()
+    client = virtual.client()
+    await client.put("key", "value")
+    async with client.watch("key"):
+        closing = asyncio.create_task(client.close())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        was_running = not closing.done()
+        for _ in range(cancellations):
+            closing.cancel()
+            await asyncio.sleep(0)
+        await asyncio.sleep(0.1)
+    assert closing.cancelled() == was_running
+    assert asyncio.all_tasks() == tasks
+    assert client.state.current is ConnectionState.LOST
+    assert not caplog.records
