@@ -84,7 +84,9 @@ class DoubleBarrier(RecipeLock):
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Put our key, and wait until all parties have arrived. `acquisition` holds this party's lease and key."""
         # Store the party count if it is not stored yet. Raise ConfigError if the stored count differs from ours.
-        await store_or_check_setting(self._client, self._parties_key, self._parties, parameter="parties")
+        await store_or_check_setting(
+            self._client, self._parties_key, self._parties, parameter="parties", before_retry=acquisition.raise_if_lost
+        )
         count = await self._put_own_key(acquisition)
         if count > self._parties:
             error = ConditionFailed(

@@ -11,6 +11,7 @@ If a waiter dies, its key is deleted with its lease, and the next waiter moves u
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Duration, Key, KeyValue, Put, Text
@@ -92,15 +93,21 @@ class Semaphore(Named):
         """The prefix of the keys of holders and waiters."""
         return self._key_prefix + b"place/"
 
-    async def agree(self) -> None:
+    async def agree(self, *, before_retry: Callable[[], None] | None = None) -> None:
         """Store the number of permits, unless the cluster already has a number.
 
-        If the stored number differs and `allow_change` is not set, raise ConfigError.
+        If the stored number differs and `allow_change` is not set, raise ConfigError. `before_retry` is called after an
+        attempt with an unknown outcome, and can end the retries by raising an error.
         """
         if not self._is_count_verified:
             key = self._key_prefix + self._setting.encode()
             await store_or_check_setting(
-                self._client, key, self._permits, self._setting, allow_change=self._allows_change
+                self._client,
+                key,
+                self._permits,
+                self._setting,
+                allow_change=self._allows_change,
+                before_retry=before_retry,
             )
             self._is_count_verified = True
 
@@ -146,7 +153,7 @@ class Permit(RecipeLock):
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Join the queue, and wait for a permit. `acquisition` holds our lease and our key."""
         semaphore = self._semaphore
-        await semaphore.agree()
+        await semaphore.agree(before_retry=acquisition.raise_if_lost)
         queue_prefix = semaphore.places
         permits = semaphore.permits
         # Put our key under `queue_prefix`, and count all keys there, including ours.

@@ -8,6 +8,7 @@ even if one name extends the other, like `a` and `a/b`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from uuid import UUID
 
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, OutcomeUnknown, Text
@@ -65,7 +66,13 @@ def quoted(key: bytes) -> str:
 
 
 async def store_or_check_setting(
-    client: AsyncClient, key: bytes, number: int, parameter: str, *, allow_change: bool | None = None
+    client: AsyncClient,
+    key: bytes,
+    number: int,
+    parameter: str,
+    *,
+    allow_change: bool | None = None,
+    before_retry: Callable[[], None] | None = None,
 ) -> None:
     """Check that all processes use the same value for a numeric setting. The first process stores it in `key`.
 
@@ -73,6 +80,7 @@ async def store_or_check_setting(
         number: what the processes must agree on, for example how many permits a semaphore has.
         parameter: the name of the argument that supplied `number`.
         allow_change: whether another stored number is accepted; None if the recipe has no such option.
+        before_retry: called after an attempt with an unknown outcome. It can end the retries by raising an error.
     Raises:
         ConfigError: the key holds a different number. The error names `parameter`.
     """
@@ -92,6 +100,8 @@ async def store_or_check_setting(
         except OutcomeUnknown:
             if attempt == WRITE_ATTEMPTS_MAX - 1:
                 raise
+            if before_retry is not None:
+                before_retry()
             # Retrying is safe. If this put succeeded, the retry finds our own number.
             continue
         return

@@ -17,6 +17,7 @@ import os
 import socket
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -30,6 +31,7 @@ from raftkv.client import (
     LockLost,
     LockState,
     LockTimeout,
+    OutcomeUnknown,
     Put,
     RaftkvError,
     RangeResult,
@@ -710,3 +712,22 @@ async def test_a_queue_recommends_only_an_encoding_that_it_accepts(make):
     # Unlike a queue, a client has `put_json`, so its error may recommend that method.
     with pytest.raises(TypeError, match="put_json"):
         await make().put("key", {})
+
+
+@pytest.mark.parametrize("kind", ["permit", "double barrier"])
+async def test_a_waiter_stops_repeating_its_setting_once_its_lease_is_lost(make: Make, store: Store, kind: str) -> None:
+    """The first write stores the number of permits or parties. Its retries must not hide an outage from the caller."""
+    client = make()
+    lock = Semaphore(client, "x", 1).permit() if kind == "permit" else DoubleBarrier(client, "x", 2)
+    put = client.put
+
+    async def lose_the_lease_and_the_answer(*args: Any, **options: Any) -> None:
+        await put(*args, **options)
+        [lease] = store.leases.values()
+        lease.let_run_out()
+        raise OutcomeUnknown("the answer was lost")
+
+    client.put = AsyncMock(side_effect=lose_the_lease_and_the_answer)
+    with pytest.raises(LockLost):
+        await lock.acquire()
+    assert client.put.await_count == 1
