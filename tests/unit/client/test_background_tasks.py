@@ -145,3 +145,20 @@ async def test_a_close_that_is_cancelled_still_disconnects(virtual, caplog, canc
     assert asyncio.all_tasks() == tasks
     assert client.state.current is ConnectionState.LOST
     assert not caplog.records
+
+
+async def test_a_close_that_is_cancelled_while_it_releases_a_lock_can_be_repeated(virtual):
+    """The client stays connected, so that the release can finish, and the second `close` disconnects it."""
+    [node] = await virtual.start(1)
+    tasks = asyncio.all_tasks()
+    client = virtual.client()
+    await client.lock("held", ttl=TTL_S).acquire()
+    # The node is frozen, so the timeout comes before the answer to the release.
+    node.loop.stall(0.2)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(client.close(), 0.1)
+    assert client.state.current is ConnectionState.CONNECTED
+    await client.close()
+    assert asyncio.all_tasks() == tasks
+    async with virtual.client() as other, other.lock("held", timeout=0) as lock:
+        assert lock.held
