@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftkv.client.public import *
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 __all__ = [
     "DEFAULT",

@@ -16,18 +16,12 @@ from tests.support.clusters import Cluster, running_cluster
 from tests.support.commands import Terminal
 from tests.support.etcd_user import etcd_with_user
 from tests.support.operated import OperatedNodes
-from tests.support.released import FIRST, LAST, Release, unpack_once
+from tests.support.released import LAST, Release, unpack_once
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with the longest test. Near the end, it would keep one process of `-n` busy long after the others."""
     items.sort(key=lambda item: item.path.name != "test_first_hour.py")
-
-
-@pytest.fixture(scope="session")
-def first_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    """The oldest version that can be upgraded to this one."""
-    return unpack_once(FIRST, tmp_path_factory)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""What this checkout promises to the users of every release; see docs/operate/compatibility.md."""
+"""The stored data of every release, and nodes of the last one; see docs/operate/compatibility.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Each node of a mixed cluster is shown with its own version, not with that of the program that asks.
 
-The nodes are real processes. `unpack_once(version).command` runs a release's node, and `NODE_COMMAND` that of this
+The nodes are real processes. `unpack_once(LAST).command` runs the last release's node, and `NODE_COMMAND` that of this
 checkout. `RENUMBERED` is this checkout under another version number.
 """
 
@@ -20,7 +20,7 @@ from tests.integration.dashboard.api import Api
 from tests.support.commands import Terminal
 from tests.support.nodes import metric
 from tests.support.pseudo_terminal import run_on_terminal
-from tests.support.released import unpack_once
+from tests.support.released import LAST, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -35,21 +35,18 @@ def test_status_metrics_and_the_dashboard_follow_an_upgrade(
         return {name: each["version"] for name, each in Api(url).get("cluster").get("details", {}).items()}
 
     def assert_shown(*versions: str) -> None:
-        expected = dict(zip(cluster.names, versions, strict=True))
+        expected = {name: f"raftkv {version}" for name, version in zip(cluster.names, versions, strict=True)}
         cluster.wait_healthy()
         table = run_on_terminal("status", RAFTKV_ENDPOINTS=endpoints)
-        assert dict(re.findall(r"^(n\d) .*  ((?:raftkv|etcd API) \S+)", table, re.MULTILINE)) == expected
+        assert dict(re.findall(r"^(n\d) .*  (raftkv \S+)", table, re.MULTILINE)) == expected
         until(lambda: on_dashboard() == expected, f"{expected} on the dashboard")
 
-    with LocalCluster(3, command=unpack_once("0.2.0", tmp_path_factory).command) as cluster:
+    with LocalCluster(3, command=unpack_once(LAST, tmp_path_factory).command) as cluster:
         endpoints = ",".join(cluster.endpoints)
-        cluster.restart("n2", command=unpack_once("0.3.0", tmp_path_factory).command)
         cluster.restart("n3", command=NODE_COMMAND)
         with serving(Terminal(tmp_path, RAFTKV_ENDPOINTS=endpoints), "dashboard", "--no-open") as url:
-            # 0.2.0 does not report its version, so it is shown by its etcd API. 0.3.0 calls itself 0.1.0 in its
-            # metrics, but `status` and the dashboard recognize it.
-            assert_shown("etcd API 3.6.0", "raftkv 0.3.0", f"raftkv {raftkv.__version__}")
+            assert_shown(LAST, LAST, raftkv.__version__)
             cluster.restart("n1", command=(sys.executable, "-c", RENUMBERED, "node"))
-            assert_shown("raftkv 9.8.7", "raftkv 0.3.0", f"raftkv {raftkv.__version__}")
-        for endpoint, version in zip(cluster.endpoints, ("9.8.7", "0.1.0", raftkv.__version__), strict=True):
+            assert_shown("9.8.7", LAST, raftkv.__version__)
+        for endpoint, version in zip(cluster.endpoints, ("9.8.7", LAST, raftkv.__version__), strict=True):
             assert metric(endpoint, "raftkv_node_info", version=version) == 1

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -20,13 +19,12 @@ import pytest
 from raftkv import Client, Compacted, ConfigError, LockTimeout, PermissionDenied, QuotaExceeded, Unauthenticated
 from raftkv.integrations import etcd3
 from raftkv.recipes import blocking as recipes
-from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.state.commands import JUMP_SIZE
 from tests.compat.installed import installed
 from tests.released import program, program_with_adapters, program_with_torch
 from tests.support.commands import NODE, call_raftkv
 from tests.support.nodes import Nodes, facts, http
-from tests.support.released import TODAY, VERSIONS, WITH_ADAPTERS, Release, as_params, unpack_once
+from tests.support.released import LAST, TODAY, VERSIONS, WITH_ADAPTERS, Release, as_params, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -54,7 +52,7 @@ def write(nodes: Nodes, version: str, release: Release, backup: Path) -> dict[st
     """Let the release store everything in its newest formats, and kill its nodes. Return what its SDK last read."""
     start(nodes, release.command)
     release.run(program.__file__, version, "prepare", ",".join(nodes.endpoints))
-    starts_from_copies = ROLLBACK_LEVEL in VERSIONS[version]["formats"].get("feature_levels", ())
+    starts_from_copies = 4 in VERSIONS[version]["formats"]["state"]
     # A start from copied directories makes the revision jump, which leads to state format 4.
     if starts_from_copies:
         stop(nodes)
@@ -172,9 +170,9 @@ def check_scrub(nodes: Nodes) -> None:
 
 
 def test_what_a_release_has_stored_opens_whole(version: str, release: Release, tmp_path: Path) -> None:
-    """Today's nodes start on the release's directories, and the release then starts on them again.
+    """Today's nodes start on the release's directories, and today's code restores the release's backup.
 
-    Only 0.1.0 refuses that downgrade. Finally, today's code restores the release's backup.
+    The last release also starts on the directories again, after today's nodes have used them.
     """
     with Nodes(tmp_path, 3) as nodes:
         stored = write(nodes, version, release, tmp_path / "backup")
@@ -191,13 +189,7 @@ def test_what_a_release_has_stored_opens_whole(version: str, release: Release, t
         check_scrub(nodes)
         stop(nodes)
 
-        # The way back, as docs/operate/upgrading.md describes it.
-        if version == "0.1.0":
-            nodes.command = release.command
-            nodes.start("n1")
-            assert nodes.processes["n1"].wait(60) != 0
-            assert "format 3" in nodes.log("n1").splitlines()[-1]
-        else:
+        if version == LAST:
             start(nodes, release.command)
             with connect(nodes.endpoints, version) as client:
                 assert program.everything(client) == latest
@@ -316,24 +308,16 @@ def test_a_lock_of_etcd3_is_still_held(upgraded: tuple[Client, Any]) -> None:
 
 @pytest.mark.full
 @pytest.mark.system
-def test_torchrun_and_its_store_mix_versions(release_with_adapters: Release, tmp_path: Path) -> None:
-    """The step `store` appends its text to a key, adds 1 to a counter, and prints both and the number of keys.
+def test_the_store_of_torch_has_its_keys(release_with_adapters: Release, tmp_path: Path) -> None:
+    """The program appends its text to a key, adds 1 to a counter, and prints both and the number of keys."""
 
-    The step `agent` meets one other agent, and prints its rank, the world size, the master's address and both ranks.
-    """
-
-    def run(release: Release, *arguments: str) -> Any:
+    def run(release: Release, text: str) -> Any:
         python = installed("torch") / "bin/python"
-        return json.loads(release.run(program_with_torch.__file__, *nodes.endpoints, *arguments, python=python))
+        return json.loads(release.run(program_with_torch.__file__, *nodes.endpoints, text, python=python))
 
-    old, new = release_with_adapters, TODAY
-    with Nodes(tmp_path, 1) as nodes, ThreadPoolExecutor() as threads:
-        start(nodes, old.command)
-        assert run(old, "store", "old") == ["old", 1, 2]
+    with Nodes(tmp_path, 1) as nodes:
+        start(nodes, release_with_adapters.command)
+        assert run(release_with_adapters, "old") == ["old", 1, 2]
         stop(nodes)
         start(nodes, NODE)
-        assert run(new, "store", "new") == ["oldnew", 2, 2]
-        # Rank 0 writes the round, so each version reads the other's.
-        for run_id, versions in {"old-first": (old, new), "new-first": (new, old)}.items():
-            agents = [threads.submit(run, each, "agent", run_id, str(rank)) for rank, each in enumerate(versions)]
-            assert [agent.result() for agent in agents] == [[rank, 2, "127.0.0.1", "0,1"] for rank in (0, 1)]
+        assert run(TODAY, "new") == ["oldnew", 2, 2]

@@ -51,10 +51,12 @@ def test_no_version_drops_a_format() -> None:
         assert not [kind for kind in kinds if not set(older[kind]) <= set(newer.get(kind, ()))]
 
 
-def test_the_changelog_has_a_section_for_each_version_with_upgrade_notes_first() -> None:
-    sections = re.findall(r"^## (.+)\n+(.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    titles = [version if version in RELEASED else f"{version} (unreleased)" for version in reversed(VERSIONS)]
-    assert sections == [(title, "### Upgrade notes") for title in titles]
+def test_the_changelog_begins_with_the_upgrade_notes_of_this_version_and_has_those_of_the_last_release() -> None:
+    first_lines = dict(re.findall(r"^## (.+)\n+(.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE))
+    newest = raftkv.__version__ if raftkv.__version__ in RELEASED else f"{raftkv.__version__} (unreleased)"
+    assert next(iter(first_lines)) == newest
+    assert first_lines[newest] == "### Upgrade notes"
+    assert first_lines[RELEASED[-1]] == "### Upgrade notes"
 
 
 @pytest.mark.parametrize(("data", "kind"), [("Log", "log"), ("State", "state"), ("Commands", "commands")])

@@ -1,4 +1,4 @@
-"""The code of earlier releases, for tests of upgrades and compatibility.
+"""The code of earlier releases, for tests of their stored data, and of upgrades from the last one.
 
 The old code comes from the repository itself and runs with today's packages, by the same interpreter.
 """
@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import fcntl
-import functools
-import json
 import os
 import subprocess
 import sys
@@ -65,17 +63,6 @@ class Release:
 
 
 TODAY = Release(ROOT)
-
-
-@functools.cache
-def surface_of(release: Release) -> dict[str, Any]:
-    """Return the description of a release's public interface that tests/released/surface.py prints."""
-    return dict(json.loads(release.run(ROOT / "tests/released/surface.py")))
-
-
-def public_names(release: Release) -> list[str]:
-    """Return the dotted paths of all that a release exports."""
-    return [fact.split()[0] for fact in surface_of(release)["offers"] if fact.endswith(" can be imported")]
 
 
 def extract(version: str, directory: Path, *paths: str) -> None:

@@ -3,7 +3,7 @@
 `running_cluster` starts three nodes, n1 to n3, unless it is given another size. `cluster.local.inject` gives nodes a
 fault, which lasts until `heal`. `ask_raftkv` runs a command in this process, and returns its exit code, stdout and
 stderr. `terminal.run` runs one as a process, with a cluster directory of its own, and returns its stdout.
-`first_release` is the oldest version that can be upgraded.
+`last_release.command` runs a node of the last release.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.support.clusters import running_cluster
 from tests.support.commands import Terminal, ask_raftkv, run_raftkv
 from tests.support.nodes import Nodes, http
 from tests.support.pseudo_terminal import run_on_terminal
-from tests.support.released import Release, unpack_once
+from tests.support.released import Release
 from tests.support.users import PASSWORD, add_user, cluster_with_auth
 from tests.support.waiting import until
 
@@ -149,19 +149,10 @@ def test_two_voters_with_different_limits_and_an_endpoint_of_another_cluster(tmp
 
 
 @pytest.mark.full
-def test_older_nodes(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, first_release: Release) -> None:
-    """Nodes up to 0.3.0 cannot give doctor all facts. Doctor says what it has not checked, and still finds outages."""
-    last_without_facts = unpack_once("0.3.0", tmp_path_factory)
-    with running_cluster("raftkv", tmp_path / "first", 1, command=first_release.command) as cluster:
-        finds(cluster.endpoints[0], "single_voter", "not_checked")
-    with running_cluster("raftkv", tmp_path / "last", command=last_without_facts.command) as cluster:
-        finds(cluster.endpoints[0], "not_checked")
-        # n1 is upgraded to the current version.
+def test_an_unfinished_upgrade(tmp_path: Path, last_release: Release) -> None:
+    with running_cluster("raftkv", tmp_path, command=last_release.command) as cluster:
         cluster.local.restart("n1", command=NODE_COMMAND)
-        found = finds(cluster.endpoints[0], "mixed_versions", "not_checked", among=True)
-        assert found["not_checked"]["members"] == ["n2", "n3"]
-        cluster.local.kill("n1,n2")
-        assert finds(cluster.endpoints[2], "quorum_lost", "no_leader", among=True)
+        assert finds(cluster.endpoints[0], "mixed_versions", among=True)
 
 
 @pytest.mark.full

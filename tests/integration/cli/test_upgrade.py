@@ -1,9 +1,9 @@
-"""`raftkv cluster upgrade` with real nodes: from the oldest version's supervisor, and to versions that do not serve.
+"""`raftkv cluster upgrade` with real nodes: from the last release's supervisor, and to versions that do not serve.
 
 An upgrade starts a new supervisor, which restarts the nodes one at a time with the new code, and then replaces the
 former supervisor. If a node does not serve within --gate-timeout, all nodes return to the previous version.
 
-`first_release` is the unpacked code of the oldest version that can be upgraded. `terminal.run` runs a real command with
+`last_release` is the unpacked code of the last release. `terminal.run` runs a real command with
 a cluster directory of its own, asserts the exit code, and returns stdout, or stderr for a failure.
 """
 
@@ -60,12 +60,12 @@ def assert_serves(terminal: Terminal, nodes: int = 3) -> None:
     assert terminal.run("put", "still", "there") == "OK\n"
 
 
-async def test_a_cluster_of_the_oldest_version_is_upgraded_under_load(
-    terminal: Terminal, first_release: Release, tmp_path: Path
+async def test_a_cluster_of_the_last_release_is_upgraded_under_load(
+    terminal: Terminal, last_release: Release, tmp_path: Path
 ) -> None:
     """`Callers` writes, reads, watches and holds a lock throughout, and fails the test if any of that goes wrong."""
     (tmp_path / "topology.toml").write_text("[node]\nheartbeat_ms = 60\n")
-    former = await asyncio.to_thread(up_by, first_release, terminal, "-n", "5", "--config", f"{tmp_path}/topology.toml")
+    former = await asyncio.to_thread(up_by, last_release, terminal, "-n", "5", "--config", f"{tmp_path}/topology.toml")
     before = terminal.pids()
     async with AsyncClient(endpoints_of(terminal), timeout=30.0) as client, Callers(client, writers=2, readers=1):
         shown = await asyncio.to_thread(terminal.run, "cluster", "upgrade", "-o", "json")
@@ -88,8 +88,8 @@ async def test_a_cluster_of_the_oldest_version_is_upgraded_under_load(
     assert terminal.run("get", "still", "--print-value-only") == "there\n"
 
 
-def test_nodes_return_from_a_version_that_does_not_serve(terminal: Terminal, first_release: Release) -> None:
-    former = up_by(first_release, terminal, "-n", "3")
+def test_nodes_return_from_a_version_that_does_not_serve(terminal: Terminal, last_release: Release) -> None:
+    former = up_by(last_release, terminal, "-n", "3")
     for command, reason in ((BROKEN, "this version is broken"), (SILENT, "not healthy")):
         error = terminal.run("cluster", "upgrade", "--command", command, "--gate-timeout", "3s", code=1)
         assert reason in error
@@ -127,9 +127,9 @@ def test_a_cluster_in_the_foreground_goes_on_without_its_terminal(terminal: Term
     assert_serves(terminal)
 
 
-def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, first_release: Release, tmp_path: Path) -> None:
+def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, last_release: Release, tmp_path: Path) -> None:
     """The new program runs the first node, and hangs for the second. Ctrl-C then restores the previous version."""
-    former = up_by(first_release, terminal, "-n", "3")
+    former = up_by(last_release, terminal, "-n", "3")
     starts_once = tmp_path / "new"
     starts_once.write_text(
         f'#!/bin/sh\nmkdir {tmp_path}/once || while :; do sleep 0.1; done\nexec {sys.executable} -m raftkv node "$@"\n'
@@ -153,14 +153,14 @@ def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, first_release: Releas
 
 
 def test_if_a_node_cannot_return_the_others_serve_until_a_working_version_comes(
-    terminal: Terminal, first_release: Release, tmp_path: Path
+    terminal: Terminal, last_release: Release, tmp_path: Path
 ) -> None:
     """pip has replaced the code that an old supervisor's nodes were started from, so it cannot start them again.
 
     The new program runs the first node, and fails for the second, which then runs with neither version.
     """
     installed = Release(tmp_path / "installed")
-    subprocess.run(["cp", "-r", first_release.directory, installed.directory], check=True)
+    subprocess.run(["cp", "-r", last_release.directory, installed.directory], check=True)
     former = up_by(installed, terminal, "-n", "3")
     (installed.directory / "raftkv" / "__main__.py").write_text("raise SystemExit('this version is broken')\n")
     serves_once = tmp_path / "new"
@@ -175,7 +175,7 @@ def test_if_a_node_cannot_return_the_others_serve_until_a_working_version_comes(
     successor = json.loads((terminal.directory / "cluster.json").read_text())["supervisor"]["successor"]["pid"]
     # The failed node is up again once a version is installed that serves.
     (installed.directory / "raftkv" / "__main__.py").write_bytes(
-        (first_release.directory / "raftkv" / "__main__.py").read_bytes()
+        (last_release.directory / "raftkv" / "__main__.py").read_bytes()
     )
     terminal.run("cluster", "restart", next(row["name"] for row in rows if row["process"] == "exited"))
     terminal.run("cluster", "upgrade")

@@ -32,10 +32,9 @@ def test_the_users_files_survive_a_failed_start_a_run_and_the_removal(terminal, 
     planted.assert_alone()
 
 
-@pytest.mark.parametrize("release", ["first_release", "last_release"])
-def test_a_cluster_that_an_earlier_release_runs_is_removed_by_todays_rule(terminal, request, release):
-    """The code of an earlier release starts the cluster. The current `down --remove` still spares the user's files."""
-    code = request.getfixturevalue(release).directory
+def test_a_cluster_that_the_last_release_runs_is_removed_by_todays_rule(terminal, last_release):
+    """The code of the last release starts the cluster. The current `down --remove` still spares the user's files."""
+    code = last_release.directory
     Terminal(terminal.directory, cwd=code, PYTHONPATH=str(code)).run(*UP)
     planted = Planted(terminal.directory, "code/shop/app.py", "n1/notes.txt", "n1/data/snapshots/mine.backup")
     terminal.run("cluster", "down", "--remove")

@@ -1,7 +1,6 @@
-"""Nodes of a released version and of this one in one cluster, under load: on the way up and on the way back.
+"""Nodes of the last release and of this version in one cluster, under load: on the way up and on the way back.
 
-The nodes are real processes. `release.command` runs the code of a release, and `NODE_COMMAND` runs today's.
-`first_release` is the oldest version that can be upgraded.
+The nodes are real processes. `last_release.command` runs the code of that release, and `NODE_COMMAND` runs today's.
 
 `Callers` writes, reads, counts, watches and holds a lock during its block. When the block ends, it asserts that no call
 has failed, that every write was applied exactly once, that the watch has missed nothing, and that the lock was held
@@ -16,12 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv import AsyncClient, Client, InvalidRequest, RaftkvError
+from raftkv import AsyncClient, Client
 from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError, UpgradeFailed, UpgradeStep
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.support.callers import Callers
-from tests.support.released import RELEASED, Release, as_params, unpack_once
-from tests.support.waiting import until
+from tests.support.released import Release
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
 
@@ -45,14 +43,9 @@ async def leader_last(cluster: AsyncLocalCluster) -> list[str]:
     return [*(name for name in cluster.names if name != leader), leader]
 
 
-@pytest.fixture(params=as_params(RELEASED))
-def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return unpack_once(request.param, tmp_path_factory)
-
-
-async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Release) -> None:
+async def test_callers_notice_nothing_while_all_nodes_are_upgraded(last_release: Release) -> None:
     async with (
-        AsyncLocalCluster(3, command=release.command) as cluster,
+        AsyncLocalCluster(3, command=last_release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
         Callers(client, writers=2, readers=1) as callers,
     ):
@@ -60,10 +53,10 @@ async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Rele
         await switch(cluster, callers, await leader_last(cluster), NODE_COMMAND)
 
 
-async def test_callers_notice_nothing_on_the_way_back(release: Release) -> None:
+async def test_callers_notice_nothing_on_the_way_back(last_release: Release) -> None:
     """While one node is old, no new feature is enabled. So the others can go back, even after a new node has led."""
     async with (
-        AsyncLocalCluster(3, command=release.command) as cluster,
+        AsyncLocalCluster(3, command=last_release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
         Callers(client, writers=2, readers=1) as callers,
     ):
@@ -74,7 +67,7 @@ async def test_callers_notice_nothing_on_the_way_back(release: Release) -> None:
         assert await cluster.wait_leader() != old
         await callers.load.wait_writes(WRITES_BETWEEN, timeout_s=30)
         back = [name for name in await leader_last(cluster) if name != old]
-        await switch(cluster, callers, back, release.command)
+        await switch(cluster, callers, back, last_release.command)
 
 
 def hashes_at(cluster: LocalCluster, revision: int) -> set[int]:
@@ -88,9 +81,9 @@ def hashes_at(cluster: LocalCluster, revision: int) -> set[int]:
     return hashes
 
 
-def test_the_data_of_old_nodes_opens_in_new_ones(first_release: Release, tmp_path: Path) -> None:
+def test_the_data_of_old_nodes_opens_in_new_ones(last_release: Release, tmp_path: Path) -> None:
     with (
-        LocalCluster(3, directory=tmp_path / "c", command=first_release.command) as cluster,
+        LocalCluster(3, directory=tmp_path / "c", command=last_release.command) as cluster,
         Client(cluster.endpoints, timeout=30) as client,
     ):
         written = {f"k/{number}": client.put(f"k/{number}", f"{number}").revision for number in range(200)}
@@ -115,43 +108,10 @@ def test_the_data_of_old_nodes_opens_in_new_ones(first_release: Release, tmp_pat
         assert revision_of_deleted_put < last < client.put("next", "1").revision
 
 
-def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release) -> None:
-    """Every node refuses a negative lease ID while one node is old.
-
-    An old node would refuse such a grant when it applies the entry, and its state would then differ.
-    """
-    with (
-        LocalCluster(3, command=first_release.command) as cluster,
-        Client(cluster.endpoints, timeout=30) as client,
-    ):
-        *others, old = cluster.names
-        for name in others:
-            cluster.restart(name, command=NODE_COMMAND)
-        for endpoint in cluster.endpoints:
-            with Client([endpoint], timeout=30) as one, pytest.raises(RaftkvError, match=r"upgrade all|is negative"):
-                one.grant_lease(60, id=-255)
-        cluster.restart(old, command=NODE_COMMAND)
-
-        def is_granted() -> bool:
-            try:
-                return bool(client.grant_lease(60, id=-255))
-            # The grant is refused until the node has learned that every member runs the new version.
-            except InvalidRequest as error:
-                assert error.code == "WRONG_VERSION"  # noqa: PT017
-                return False
-
-        until(is_granted)
-        client.put("leased", "1", lease=-255)
-        last = client.put("last", "1").revision
-        assert len(hashes_at(cluster, last)) == 1
-        client.revoke_lease(-255)
-        assert client.get("leased") is None
-
-
-async def test_an_upgrade_takes_followers_first_and_hands_over(first_release: Release) -> None:
+async def test_an_upgrade_takes_followers_first_and_hands_over(last_release: Release) -> None:
     steps: list[UpgradeStep] = []
     async with (
-        AsyncLocalCluster(3, command=first_release.command, arguments=PATIENT) as cluster,
+        AsyncLocalCluster(3, command=last_release.command, arguments=PATIENT) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
         Callers(client, writers=2, readers=1),
     ):
@@ -192,7 +152,7 @@ async def test_the_nodes_go_back_when_one_does_not_serve(command: Sequence[str],
         assert {cluster.process(name).command[: len(NODE_COMMAND)] for name in cluster.names} == {NODE_COMMAND}
 
 
-async def test_nodes_that_were_upgraded_go_back_too(first_release: Release, tmp_path: Path) -> None:
+async def test_nodes_that_were_upgraded_go_back_too(last_release: Release, tmp_path: Path) -> None:
     """The second node fails, so the first, which served, returns as well."""
     once = tmp_path / "once"
     # `mkdir` succeeds only once, so the first node starts normally and the second exits with code 3.
@@ -200,7 +160,7 @@ async def test_nodes_that_were_upgraded_go_back_too(first_release: Release, tmp_
     command = ("sh", "-c", script, "sh", *NODE_COMMAND)
     steps: list[UpgradeStep] = []
     async with (
-        AsyncLocalCluster(3, command=first_release.command) as cluster,
+        AsyncLocalCluster(3, command=last_release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
         Callers(client, writers=2, readers=1),
     ):

@@ -239,7 +239,9 @@ def test_a_scraper_that_accepts_only_openmetrics_gets_it(node):
     assert lines[-1] == "# EOF"
 
 
-def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_restore(tmp_path, release_0_2):
+def test_the_number_of_keys_is_right_for_data_of_a_release_that_did_not_track_it_and_after_a_restore(
+    tmp_path, release_0_2
+):
     def run(command, key):
         """Start the node with that version's command, and add one key."""
         nodes.command = command
@@ -249,9 +251,9 @@ def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_rest
 
     with Nodes(tmp_path, 1) as nodes:
         node = nodes.client["n1"]
-        run(Nodes.command, "first")
+        run(release_0_2.command, "first")
         nodes.stop("n1")
-        run(release_0_2.command, "second")
+        run(Nodes.command, "second")
         nodes.stop("n1")
         run(Nodes.command, "third")
         until(lambda: metric(node, KEYS) == 3)

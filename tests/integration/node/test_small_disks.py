@@ -27,9 +27,8 @@ import raftkv
 from raftkv.server.disk.node_storage import EXIT_FATAL
 from raftkv.storage import ballast
 from tests.support.clusters import Etcdctl
-from tests.support.commands import NODE, ask_raftkv
+from tests.support.commands import ask_raftkv
 from tests.support.nodes import OFTEN, Nodes, facts, votes, wait_voters
-from tests.support.released import unpack_once
 from tests.support.remedies import Operator
 from tests.support.waiting import until
 
@@ -328,36 +327,24 @@ def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, di
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("leader", "old"), [("n3", ""), ("n1", "n2"), ("n1", "n1")])
-def test_one_full_disk_of_three(tmp_path, tmp_path_factory, disks, leader, old):
-    """The disk of n3 is full. The cluster keeps taking writes, and n3 stays alive and catches up once it has room.
-
-    The member `old`, if any, runs 0.5.0, which predates the handling of full disks. Under such a leader, writes are
-    refused until n3 has room.
-    """
+@pytest.mark.parametrize("leader", ["n3", "n1"])
+def test_one_full_disk_of_three(tmp_path, disks, leader):
+    """The disk of n3 is full. The cluster keeps taking writes, and n3 stays alive and catches up once it has room."""
     disk = disks("n3")
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
-            nodes.command = unpack_once("0.5.0", tmp_path_factory).command if name == old else NODE
             nodes.start(name, "--election-ms=2000", *SHORT_LOG)
         with raftkv.Client(nodes.endpoints, timeout=60) as client:
             wait_voters(client, 3)
             client.cluster.move_leader(leader)
             disk.leave_free(20)
             nodes.wait_logged("n3", "disk_nearly_full")
-            # An old leader would keep sending entries until the disk is full, so n3 raises the alarm.
-            if old == leader:
-                assert "space exceeded" in ask_raftkv(nodes.client["n3"], "put", "tick", "1", "--timeout=30s")[2]
-                disk.free_other_files()
-                until(lambda: client.maintenance.alarms() == (), "the end of the alarm")
-            else:
-                Operator(nodes.endpoints).find("disk_full")
+            Operator(nodes.endpoints).find("disk_full")
             # These 30 MiB are more than the 20 MiB that were free.
             for number in range(60):
                 client.put(f"data/{number:03}", value(number))
             assert client.maintenance.alarms() == ()
-            if old != leader:
-                disk.free_other_files()
+            disk.free_other_files()
             check_data(nodes.client["n3"], range(60))
             assert nodes.processes["n3"].poll() is None
 

@@ -1,8 +1,8 @@
 """A process of the job "job" for test_job_processes.py: `job_worker.py ENDPOINTS NAMESPACE STYLE KIND FILE`.
 
-STYLE says how the task is run. The KIND "tick" notes each scheduled time, and uses only what the first release with
-`ScheduledTask` had. "leader" and "scheduled" note "started", work until they are stopped, and note "ended". "deaf"
-never stops. Each note is a line in FILE.
+STYLE says how the task is run. The KIND "tick" notes each scheduled time, and also runs with the last release. "leader"
+and "scheduled" note "started", work until they are stopped, and note "ended". "deaf" never stops. Each note is a line
+in FILE.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Leader tasks and scheduled tasks in real processes: signals, kills, etcd, and processes of earlier releases.
+"""Leader tasks and scheduled tasks in real processes: signals, kills, etcd, and processes of the last release.
 
 Each process runs the job "job" with `job_worker.py`, and appends its *events* to a file. Its `style` says whether it
 uses `run` or a `with` block, in blocking or async code. With the style "own handler", its SIGTERM handler calls
@@ -18,11 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client import ConditionFailed
 from raftkv.recipes.blocking import Jobs, ScheduledTask
 from tests.support import ROOT
 from tests.support.commands import environment
-from tests.support.released import unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
@@ -124,19 +122,10 @@ def test_a_blocking_task_joins_although_the_history_fills_its_quota(workers, blo
 
 
 @pytest.mark.parametrize("endpoints", ["raftkv_cluster", pytest.param("etcd", marks=pytest.mark.system)], indirect=True)
-# These releases have a `ScheduledTask`, but record neither their runs nor their names.
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
-def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path_factory):
-    old = unpack_once(version, tmp_path_factory).directory
+def test_old_and_new_processes_never_run_a_time_twice(workers, last_release):
+    old = last_release.directory
     first = workers.start("async run", "tick", old)
     until(workers.events)
-    job = workers.jobs.get("job")
-    assert job.runner == ""
-    assert [run.outcome for run in job.history] == ["unknown"]
-    assert "the outcome of the last run is unknown" in job.attention
-    with pytest.raises(ConditionFailed, match="earlier release"):
-        workers.jobs.pause("job")
-
     styles = ("run", ROOT), ("run", old), ("async run", ROOT), ("async run", old), ("with", ROOT)
     queue = [first, *(workers.start(style, "tick", code) for style, code in styles)]
     # SIGINT hands over within the period of the last run. A leader that was stopped wakes up to find a successor.

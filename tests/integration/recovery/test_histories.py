@@ -262,19 +262,6 @@ def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Oper
         assert not site.events(name, "pre_campaign")
 
 
-def test_a_node_joins_under_a_leader_that_knows_no_histories(site: OperatedNodes, release_0_2: Release) -> None:
-    """The leader n2 runs version 0.2, which names no history. The new n4 must not take that for another history."""
-    site.down("n2")
-    site.command = release_0_2.command
-    site.up("n2")
-    site.get("n2", "k")
-    site.run("n1", "move-leader", "n2", f"--endpoints={','.join(site.endpoints)}")
-    site.command = Nodes.command
-    site.up("n4", flags=("--join", site.client["n2"]))
-    site.wait_healthy(*site.names, "n4")
-    assert not any((site.directory / "n4").glob("preserved-*"))
-
-
 def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Path, release_0_2: Release) -> None:
     """The restored n1 runs today's code, and n2 and n3 run version 0.2. They keep their data, and n1 serves nothing."""
     with OperatedNodes(tmp_path) as site:

@@ -1,4 +1,4 @@
-"""Users, tokens and quotas through the life of a cluster: snapshots, failover, new members, restore, old versions.
+"""Users, tokens and quotas through the life of a cluster: snapshots, failover, new members and a restore.
 
 The nodes are real processes. `Login(channel, token)` calls gRPC methods by name without the SDK, so nothing logs in or
 retries by itself. `enable` adds root, turns authentication on, and returns root's login. `add_user(name,
@@ -21,12 +21,10 @@ import pytest
 from raftkv import AsyncClient
 from raftkv._pb import kv_pb2, session_pb2
 from raftkv.local import AsyncLocalCluster
-from raftkv.local.supervisor import NODE_COMMAND
 from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, password_of, under
 from tests.support.backups import restore
 from tests.support.commands import run_raftkv
 from tests.support.nodes import Nodes
-from tests.support.released import Release
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -157,21 +155,3 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
     async with AsyncLocalCluster(directory=layout.directory) as cluster, connect(cluster.endpoints[0]) as channel:
         assert await Login(channel, token).outcome("Range", key=b"app/k") == BAD_TOKEN
         await check_restricted(cluster.endpoints[0], (await Login(channel).log_in("app")).token)
-
-
-async def test_an_old_version_delays_the_first_user_and_cannot_return(first_release: Release) -> None:
-    """No role can be added while one node runs the first release, which has no authentication.
-
-    After the upgrade, that release refuses the data directory, whose Raft log then has a newer format. That refusal
-    does not depend on authentication. tests/unit/state/test_restrictions.py checks that users raise the state's format.
-    """
-    old = first_release.command
-    async with AsyncLocalCluster(2, command=old) as cluster:
-        await cluster.restart("n1", command=NODE_COMMAND)
-        async with connect(cluster.endpoint("n1")) as channel:
-            assert "older version" in await Login(channel).outcome("RoleAdd", name="r")
-        await cluster.restart("n2", command=NODE_COMMAND)
-        async with connect(cluster.endpoint("n2")) as channel:
-            await Login(channel).enable()
-        await cluster.restart("n2", command=old, wait=False)
-        await eventually(lambda: "format" in cluster.log("n2").read_text())

@@ -2,14 +2,13 @@
 
 A node answers such a read from its own state if that is recent enough. The result's `age` is an upper bound on the
 seconds for which the node may have missed writes. `raftkv_cluster` has three real nodes, and `raftkv_client` is their
-client. `blocking_client` is a client of raftkv or of etcd. `first_release` is the oldest release of raftkv.
+client. `blocking_client` is a client of raftkv or of etcd.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
 
 import pytest
 
@@ -21,7 +20,6 @@ from raftkv.local import LocalCluster
 from raftkv.recipes.resilience.deadlines import time_left
 from raftkv.recipes.resilience.retrying import retry
 from raftkv.recipes.resilience.safe_mode import SafeMode
-from tests.support.released import Release
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -139,19 +137,3 @@ def test_a_service_degrades_while_the_majority_is_dead(raftkv_cluster: LocalClus
         raftkv_cluster.restart(name, wait=False)
     write()
     until(lambda: age() >= 0 and not mode.active)
-
-
-@pytest.mark.slow
-def test_older_nodes_answer_linearizably_or_not_at_all(
-    raftkv_cluster_factory: Callable[..., LocalCluster], first_release: Release
-) -> None:
-    """The first release does not know `max_staleness`, so it must treat the read as one that needs a quorum."""
-    cluster = raftkv_cluster_factory(nodes=2, command=first_release.command)
-    with Client(cluster.endpoints, consistency="serializable", timeout=30) as client:
-        written = client.put("k", "v").revision
-        found = client.range("k", max_staleness=3600)
-        assert found.revision == written
-        assert found.age == 0
-        cluster.kill("leader")
-        with pytest.raises(Unavailable):
-            client.get("k", max_staleness=3600, timeout=0.5)

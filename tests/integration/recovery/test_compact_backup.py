@@ -1,7 +1,6 @@
-"""A backup without history restores like any other, today and with 0.5.0, which predates such backups.
+"""A backup without history restores like any other.
 
-`Nodes` runs real node processes with its `command`, and `running` starts one and yields a client. `unpack_once` returns
-a release, whose `run` runs Python with that release's code.
+`Nodes` runs real node processes, and `running` starts one and yields a client.
 """
 
 from __future__ import annotations
@@ -13,9 +12,8 @@ import sysconfig
 import pytest
 
 from tests.support import places
-from tests.support.commands import environment
+from tests.support.commands import environment, run_raftkv
 from tests.support.nodes import Nodes
-from tests.support.released import TODAY, unpack_once
 
 pytestmark = pytest.mark.integration
 
@@ -46,15 +44,12 @@ def saved(tmp_path_factory):
     return backup, items, lease.id
 
 
-@pytest.mark.parametrize("version", ["0.5.0", pytest.param(None, id="today", marks=pytest.mark.full)])
-def test_a_compact_backup_is_small_and_restores(saved, version, tmp_path, tmp_path_factory):
+def test_a_compact_backup_is_small_and_restores(saved, tmp_path):
     backup, items, lease = saved
     assert backup.stat().st_size < 20_000
-    release = unpack_once(version, tmp_path_factory) if version else TODAY
     with Nodes(tmp_path, 1) as nodes:
         where = ("--name=n1", f"--data-dir={tmp_path / 'n1'}", f"--initial-cluster=n1={nodes.peer['n1']}")
-        release.run("-m", "raftkv", "snapshot", "restore", backup, *where)
-        nodes.command = release.command
+        run_raftkv("snapshot", "restore", backup, *where, code=0)
         with nodes.running("n1") as client:
             assert client.range("", prefix=True).items == items
             client.revoke_lease(lease)
