@@ -250,7 +250,7 @@ class HashAsk(_message.Message):
     index: _builtins.int
     format: _builtins.int
     scrubs: _builtins.bool
-    """The sender asks for passes of the scrub."""
+    """Always set."""
     is_disputed: _builtins.bool
     """The voters differ, and nothing shows which is right."""
     def __init__(
@@ -1044,7 +1044,7 @@ class SnapshotChunk(_message.Message):
     """Of the whole snapshot; on the first message."""
     total_bytes: _builtins.int
     lists_blocks: _builtins.bool
-    """On the first message: the sender can list the snapshot's blocks and send single ones."""
+    """On the first message: always set. The sender lists the snapshot's blocks, and sends single ones."""
     list: _builtins.bytes
     """A part of that list; raftkv/storage/snapshots/blocks.py has its form."""
     @_builtins.property
@@ -1085,26 +1085,22 @@ class SnapshotAck(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    OFFSET_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     WANTS_LIST_FIELD_NUMBER: _builtins.int
     WANTS_FIELD_NUMBER: _builtins.int
     WORKING_FIELD_NUMBER: _builtins.int
-    offset: _builtins.int
-    """Bytes received and durable so far; where the transfer goes on."""
     done: _builtins.bool
     error: _builtins.str
     wants_list: _builtins.bool
     """The answer to `lists_blocks`: send the list. The receiver then asks for what it lacks."""
     working: _builtins.bool
-    """Nothing but a sign of life, every few seconds; only where the sender has said `lists_blocks`."""
+    """Nothing but a sign of life, every few seconds."""
     @_builtins.property
     def wants(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotWant]: ...
     def __init__(
         self,
         *,
-        offset: _builtins.int = ...,
         done: _builtins.bool = ...,
         error: _builtins.str = ...,
         wants_list: _builtins.bool = ...,
@@ -1113,7 +1109,7 @@ class SnapshotAck(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "offset", b"offset", "wants", b"wants", "wants_list", b"wants_list", "working", b"working"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "wants", b"wants", "wants_list", b"wants_list", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,9 +7,8 @@ A supervisor holds the *directory lock*, a file lock in the cluster's directory.
 only a second file lock, the *upgrade lock*. Once all nodes have moved, the successor shuts down the former supervisor.
 The successor then takes over the directory lock, the port reservations and the state file (cluster.json).
 
-The former supervisor may run any older raftkv version. The successor therefore relies only on the control socket
-requests that all versions support: "status", "restart" and "down". The successor also sends "faults", which lists the
-injected faults, but tolerates a version that rejects this request.
+The former supervisor may run the last release. The successor sends it only the control socket requests "status",
+"faults", "restart" and "down".
 
 The state file holds the cluster's *layout* (its nodes and ports), and a *record* with the supervisor's pid and control
 socket. Until the takeover completes, the file has records of both supervisors, so that CLI commands can reach whichever
@@ -28,6 +27,7 @@ from typing import Any
 import psutil
 
 from raftkv.common import supervisor_record
+from raftkv.common.versions import OLDEST_PEER, is_too_old
 from raftkv.local import layout as layouts
 from raftkv.local import ports
 from raftkv.local.control import ask_supervisor, supervisor_records
@@ -39,6 +39,7 @@ from raftkv.local.supervisor import AsyncLocalCluster, take_lock
 
 # The time that the former supervisor may take to exit before it is killed.
 _DOWN_TIMEOUT_S = 10.0
+_STATUS_TIMEOUT_S = 2.0
 _POLL_S = 0.025
 # The options whose values are generated per node. All other arguments are identical on every node.
 _NODE_OPTIONS = ("--name", "--data-dir", "--listen-client", "--listen-peer", "--initial-cluster")
@@ -61,12 +62,6 @@ class FormerSupervisor:
             return await asyncio.to_thread(ask_supervisor, self._record, operation, **arguments)
         except ConnectionError:
             raise LocalClusterError(f"the former supervisor (pid {self.process.pid}) has exited") from None
-
-    async def has_faults(self) -> bool:
-        """Return whether injected faults are active. Return False if the supervisor is too old to support faults."""
-        with contextlib.suppress(LocalClusterError):
-            return bool(await self.ask("faults"))
-        return False
 
     async def pid_of(self, name: str) -> int | None:
         """Return the process id of a node that this supervisor runs, or None if the node has exited."""
@@ -186,7 +181,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
 
         Raises:
             ClusterNotRunning: no supervisor is running for the directory.
-            LocalClusterError: another upgrade is in progress, or the nodes' command lines cannot be read.
+            LocalClusterError: another upgrade is in progress, the nodes are too old for a rolling upgrade, or their
+                command lines cannot be read.
         """
         layout, record = layouts.read_state_file(self._cluster_directory)
         if layout is None:
@@ -199,13 +195,14 @@ class SuccessorSupervisor(AsyncLocalCluster):
             ) from None
         try:
             node_statuses, self._former = await self._find_supervisor()
-            if await self._former.has_faults():
+            self._probes = {status["name"]: Probe(status["client"], layout.client_tls()) for status in node_statuses}
+            await self._refuse_old_nodes()
+            if await self._former.ask("faults"):
                 raise FaultsActive(layouts.command_text("heal", self._cluster_directory, for_any_terminal=True))
             self._former_record = record
             for status in node_statuses:
                 name = status["name"]
                 self._processes[name] = AdoptedProcess(name, layout.log(name), status["pid"], self._former)
-                self._probes[name] = Probe(status["client"], layout.client_tls())
             # The nodes that this supervisor starts get the same command-line arguments as the running nodes.
             self._arguments = _common_arguments([status["pid"] for status in node_statuses if status["pid"]])
             self._layout, self._host = layout, layout.host
@@ -213,6 +210,20 @@ class SuccessorSupervisor(AsyncLocalCluster):
         except BaseException:
             self.release_upgrade_lock()
             raise
+
+    async def _refuse_old_nodes(self) -> None:
+        """Raise LocalClusterError if a node runs a release that an upgraded node would refuse as its peer."""
+        for name, probe in self._probes.items():
+            status = await probe.status(_STATUS_TIMEOUT_S)
+            if status is not None and is_too_old(status.raftkv_version):
+                down, up = (
+                    layouts.command_text(word, self._cluster_directory, for_any_terminal=True)
+                    for word in ("down", "up")
+                )
+                raise LocalClusterError(
+                    f"a rolling upgrade needs nodes of raftkv {OLDEST_PEER} or later, which {name} does not run; "
+                    f"run `{down}` and then `{up}`, which keeps the data"
+                )
 
     async def _find_supervisor(self) -> tuple[list[dict[str, Any]], FormerSupervisor]:
         """Return the status of each node, and the supervisor that reported it."""

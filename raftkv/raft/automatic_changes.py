@@ -25,8 +25,8 @@ cannot be removed until the third member has been started or removed.
 
 *Recording directories.* The leader proposes new directory records in three cases:
 
-1. The cluster was formed by an older version and has no records. The leader first waits until every member has reported
-   its directory. Older versions report no directory, so a report proves that the member supports directory records.
+1. The cluster is formed but has no records, as in data of log format 2. The leader first waits until every member has
+   reported its directory.
 2. The leader was elected in a *cloned-cluster election*: a unanimous election after the cluster was copied to new
    disks. See `raftkv.raft.directories`.
 3. The commit index has advanced by `config.store_record_interval_entries` since the records were last updated.
@@ -135,9 +135,7 @@ def _record_directories(raft: Raft) -> bool:
     required_members = raft.conf.voters if raft.cloned_election else raft.conf.members()
     if not records_by_node.keys() >= set(required_members):
         return False
-    context = raft.cloned_election_context() if raft.cloned_election else b""
-    if context is None:
-        return False
+    context = raft.cloned_election_context if raft.cloned_election else b""
     records = tuple([records_by_node[voter] for voter in raft.conf.voters])
     membership.append(raft, ConfChange(context=context, directories=records))
     return True

@@ -118,7 +118,7 @@ def _directories_after(conf: ConfState, change: ConfChange, voters: set[NodeId])
     node must become a learner first.
     """
     if not conf.directories:
-        # An older raftkv version formed the cluster, and registered no data directories.
+        # The cluster was formed in log format 2, and has not registered its data directories yet.
         return ()
     records = {record.node: record for record in conf.directories}
     for record in change.directories:

@@ -154,9 +154,8 @@ class Raft:
         # directories were registered to form a majority. Copies may then vote, but the vote must be unanimous. The flag
         # is cleared once the new data directories are registered.
         self.cloned_election = False
-        # This callback supplies the `context` of the conf change that registers the copied data directories and so
-        # clears `cloned_election`. If it returns None, the leader calls it again at the next heartbeat.
-        self.cloned_election_context: Callable[[], bytes | None] = lambda: b""
+        # The `context` of the conf change that registers the copied data directories and so clears `cloned_election`.
+        self.cloned_election_context = b""
 
         # The fields in this group are used in every role but leader.
         #

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
 def is_on_record(raft: Raft, node: NodeId, directory: DirectoryIdentity) -> bool:
     """Return whether votes and acknowledgements of `node` count if it uses `directory`."""
     if not raft.directory_records:
-        # The cluster is still being formed, or was formed by an older raftkv version.
+        # The cluster is still being formed, or its data dates from log format 2.
         return True
     record = raft.directory_records.get(node)
     return record is not None and record.directory == directory.id
@@ -297,15 +297,12 @@ def peer_connected(
     `directory`, `term` and `last` (the last durable index) are reported by the peer. `blank` means that the peer is
     joining without knowing the cluster's initial conf state.
     """
-    if not directory.id:
-        # The peer runs an older version, which does not identify its data directory.
-        return
     # A peer can replay the log from index 1 only if its initial conf state equals the cluster's. If a peer starts with
     # an empty data directory, its initial conf state lists `founders` (the members that must agree to form a new
-    # cluster). But if an older raftkv version formed this cluster, the cluster's initial conf state lists no founders.
+    # cluster). But if this cluster was formed in log format 2, its initial conf state lists no founders.
     # In such a cluster, a peer with an empty log therefore needs a snapshot.
-    formed_by_older_version = raft.log.first == 1 and raft.log.commit and not raft.conf_at(0).founders
-    if blank or (last == 0 and formed_by_older_version):
+    was_formed_without_founders = raft.log.first == 1 and raft.log.commit and not raft.conf_at(0).founders
+    if blank or (last == 0 and was_formed_without_founders):
         raft.directories_needing_snapshot.add(directory.id)
     else:
         raft.directories_needing_snapshot.discard(directory.id)

@@ -17,8 +17,7 @@ The *verdict* tells a follower whether enough disks have room for writes, and wh
 - A short leader transfers its leadership to a voter with room.
 
 These rules change only when the leader sends entries and when it transfers its leadership, so Raft's safety does not
-depend on them. A node of an older version reports nothing and counts as having room. As a leader, such a node leaves no
-follower out and sends no verdict.
+depend on them.
 """
 
 from __future__ import annotations
@@ -166,9 +165,6 @@ class Room:
         self.snapshot_bytes = 0
         """The size of a snapshot of this node's data. The server keeps this field up to date."""
         self._capacity = UNREPORTED
-        # The tick since which this follower has waited for the leader's `SpaceVerdict`. The wait starts when the disk
-        # becomes full, and again when the leader changes.
-        self._reported_at = 0
 
         # The fields in this group are used only by a leader.
         self.left_out: frozenset[NodeId] = frozenset()
@@ -181,8 +177,8 @@ class Room:
         # The followers with full disks that get their missing entries, because the deletes among those entries should
         # free enough space. Their `SpaceVerdict` stays LEFT_OUT, so they remain out of service.
         self._relieved: frozenset[NodeId] = frozenset()
-        # The tick at which writes were stopped for lack of space, and a measurement of the entries appended since then.
-        self._wait: tuple[int, _Backlog] | None = None
+        # The tick at which writes were stopped for lack of space.
+        self._waiting_since: int | None = None
         # `_due_index` is the leader's last log index of one to two election timeouts ago, which a follower must have
         # reached to count as keeping up. `_next_due_index` is the sample that will replace it.
         self._due_index: Index = 0
@@ -203,11 +199,6 @@ class Room:
     @property
     def is_lacking(self) -> bool:
         """Whether the writes that need disk space must stop, because too few disks have free space."""
-        raft = self._raft
-        if self.verdict == SpaceVerdict.NONE and self.own >= Space.SHORT and raft.leader not in (0, raft.node_id):
-            # A leader that sends no `SpaceVerdict` within an election timeout runs an older version. It would keep
-            # sending entries to this full disk, so writes must stop.
-            return raft.now - self._reported_at >= raft.config.election_ticks
         return self.verdict == SpaceVerdict.LACKING
 
     @property
@@ -235,8 +226,6 @@ class Room:
     def set_own(self, space: Space, capacity: Capacity = UNREPORTED) -> None:
         """Record the state of this node's disk."""
         if (space, capacity) != (self.own, self._capacity):
-            if self.own < Space.SHORT:
-                self._reported_at = self._raft.now
             self.own = space
             self._capacity = capacity
             self._announce()
@@ -251,11 +240,10 @@ class Room:
         self.left_out = frozenset()
         self._peers = {}
         self._stopped_at = None
-        self._wait = None
+        self._waiting_since = None
         self._catch_ups = {}
         self._relieved = frozenset()
         self._due_index = self._next_due_index = self._next_sample_at = self._next_transfer_at = 0
-        self._reported_at = raft.now
         if raft.role is Role.LEADER:
             self.verdict = SpaceVerdict.NONE
         elif self.own:
@@ -342,14 +330,13 @@ class Room:
         relieved = frozenset(peer for peer in sorted(left_out - needed) if self._relieve(peer))
         left_out -= relieved
         if is_lacking:
-            # raftkv 0.6.0 takes WAITING to mean that there is enough free space, and would clear its NOSPACE alarm. So
-            # the leader does not send WAITING during an alarm.
+            # An alarm already refuses the writes that need space, so they must not wait instead.
             verdict = (
                 SpaceVerdict.WAITING if self._expects_majority(short) and not self.has_alarm else SpaceVerdict.LACKING
             )
         else:
             verdict = SpaceVerdict.NONE
-            self._wait = None
+            self._waiting_since = None
         if (left_out, relieved, verdict) != (self.left_out, self._relieved, self.verdict):
             self._tell_followers()
         for peer in sorted(left_out ^ self.left_out):
@@ -362,17 +349,12 @@ class Room:
     def _expects_majority(self, short: Collection[NodeId]) -> bool:
         """Return whether writes should wait, because a majority has free space if recently seen voters are counted."""
         raft = self._raft
-        began_at, written = self._wait = self._wait or (raft.now, _Backlog(raft, raft.log.last))
+        if self._waiting_since is None:
+            self._waiting_since = raft.now
         long_ago = raft.now - ABSENCE_FACTOR * raft.config.election_ticks
         has_room = {peer: peer not in short and each.last_reply_tick > long_ago for peer, each in raft.progress.items()}
-        return (
-            began_at > long_ago
-            and quorum.has_quorum(raft.conf, {**has_room, raft.node_id: self.own < Space.SHORT})
-            # A node of an older version does not hold back its clients' writes, so the log may keep growing while the
-            # other nodes wait for a majority with free space. End the wait once the log has grown by more than
-            # `SMALL_BACKLOG_BYTES`.
-            and written.fits(raft.log.last, SMALL_BACKLOG_BYTES) is True
-        )
+        has_room[raft.node_id] = self.own < Space.SHORT
+        return self._waiting_since > long_ago and quorum.has_quorum(raft.conf, has_room)
 
     def _tell_followers(self) -> None:
         self._raft.heartbeat_due = True

@@ -124,7 +124,7 @@ class DirectoryIdentity(NamedTuple):
 
 
 UNKNOWN_DIRECTORY = DirectoryIdentity()
-"""The placeholder for the data directory of a node that runs an older version and so does not identify it."""
+"""The placeholder for a data directory whose identity is not known, such as that of a peer that has not replied yet."""
 
 
 class DirectoryRecord(NamedTuple):
@@ -182,8 +182,8 @@ class ConfState:
     """Learners that are promoted to voters automatically once they have caught up."""
     directories: tuple[DirectoryRecord, ...] = ()
     """The registered data directory of each voter. If a voter uses a different directory, its votes and
-    acknowledgements are ignored. The tuple is empty while the cluster is being formed, or if an older version formed
-    the cluster. If the tuple is empty, every data directory is accepted.
+    acknowledgements are ignored. The tuple is empty while the cluster is being formed, and in data of log
+    format 2. If the tuple is empty, every data directory is accepted.
     """
     founders: tuple[NodeId, ...] = ()
     """A fixed majority of the initial members. While the cluster is being formed, every election and every commit needs

@@ -13,9 +13,6 @@ A repair sets a member's data aside, so a healthy replica must never be taken fo
   have the same damage, because one may have received its state from the other.
 - The majority must agree on the stored content too.
 
-Versions before 0.6.0 do not scrub. A majority that depends on members of those versions is therefore enough only to
-repair another member that does not scrub.
-
 If a member's rolling hash is outvoted by a majority that is not enough for a repair, the member is a *suspect*. It
 stops serving, but keeps its data, and is cleared if that majority turns out to be damaged.
 """
@@ -39,7 +36,7 @@ class Finding:
     hashes: Mapping[NodeId, int]
     """The rolling hash of each member that has replied."""
     reports: Mapping[NodeId, ScrubReport]
-    """The scrub report of each member that has replied and whose version scrubs."""
+    """The scrub report of each member that has replied with a digest of this version's format."""
     right_hash: int | None
     """The rolling hash that is taken to be correct, or None if that is unknown.
 
@@ -90,8 +87,6 @@ def judge(
         other_content = {node for node, each in contents.items() if each[0] == content[0] and each != content}
         wrong = other_hash | other_content | unsound
         sound = {node for node in agreeing if contents.get(node) == content}
-    elif content_votes + len(agreeing - reports.keys()) >= needed and len(groups) <= 1:
-        wrong = other_hash - reports.keys()
 
     # If no majority agrees on the data, the voters that have not been found wrong count as right only if they all
     # agree.

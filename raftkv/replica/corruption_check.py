@@ -37,8 +37,8 @@ instead. A leader that stops serving transfers its leadership to a sound voter. 
 A learner takes the first two steps without waiting for its turn, and stays a learner. Its alarm is cleared once its
 hash is correct, and that of a removed member in the next round.
 
-A cluster created by an older raftkv version initially registers no data directories. Its leader raises no alarms,
-because a member with the older version would apply the alarm to the whole cluster. A wrong member then keeps its data.
+A cluster with data of log format 2 initially registers no data directories. Raft would then count the votes of an
+emptied node, so the leader raises no alarms, and a wrong member keeps its data.
 
 If no voter is sound, the damaged members keep serving. But a member that has already stopped serving, while another
 voter was still sound, does not resume.
@@ -49,7 +49,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Protocol
 
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmRequest
@@ -77,10 +77,7 @@ The gap starts at `PASS_GAP_S`, and doubles while a member keeps failing to fini
 
 
 class Sentence(enum.IntEnum):
-    """The action that the leader demands of a member after it has compared the replicas.
-
-    Versions that do not scrub know only REPAIR.
-    """
+    """The action that the leader demands of a member after it has compared the replicas."""
 
     REPAIR = 0
     WAIT = 1
@@ -101,8 +98,6 @@ class StateHashRequest:
     index: int
     format: int = HASH_FORMAT
     """The sender's hash format. A receiver with a different format does not reply."""
-    scrubs: bool = False
-    """Whether the sender's version supports the scrub, and so asks the members for scrub passes."""
     is_disputed: bool = False
     """Whether the voters differ and nothing shows which is right; see `Soundness.is_disputed`.
 
@@ -120,7 +115,7 @@ class StateHashReply:
     index: int
     hash: int
     scrub: ScrubReport | None = None
-    """The result of the sender's last scrub. None if the sender's version does not scrub."""
+    """The result of the sender's last scrub. None if the message only asks the leader for a round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +130,7 @@ class StateHashVerdict:
     hash: int
     format: int = HASH_FORMAT
     round: int = 0
-    """The number of the comparison round that led to this verdict; 0 if the sender's version does not scrub."""
+    """The number of the comparison round that led to this verdict."""
     sentence: Sentence = Sentence.REPAIR
 
 
@@ -301,9 +296,8 @@ class CorruptionCheck:
             if message.format == HASH_FORMAT:
                 self._pending_request = (sender, message)
                 self._asked_by = sender
-                if message.scrubs:
-                    self.scrub.led_at = self._clock()
-                    self._host.machine.soundness.set_disputed(message.is_disputed)
+                self.scrub.led_at = self._clock()
+                self._host.machine.soundness.set_disputed(message.is_disputed)
                 self.applied()
         elif isinstance(message, StateHashReply):
             if not message.round:
@@ -343,11 +337,6 @@ class CorruptionCheck:
         machine = self._host.machine
         if self._last_reply != (machine, verdict.term, verdict.round) and not is_wrong(machine.hashes, verdict):
             return
-        if not verdict.round:
-            # A `StateHashVerdict` without a round number comes from a leader whose version does not scrub. The majority
-            # that has outvoted this node's hash may itself be corrupt, so this node only stops serving, and keeps its
-            # data.
-            verdict = replace(verdict, sentence=Sentence.SUSPECT)
         is_final = machine.soundness.divergence is Divergence.CONFIRMED
         if is_final and verdict.sentence in (Sentence.SUSPECT, Sentence.CLEARED):
             return
@@ -398,7 +387,7 @@ class CorruptionCheck:
         self._round_number = self._round_number % (1 << 63) + 1
         machine = host.machine
         request = StateHashRequest(
-            host.term, self._round_number, machine.applied_index, scrubs=True, is_disputed=machine.soundness.is_disputed
+            host.term, self._round_number, machine.applied_index, is_disputed=machine.soundness.is_disputed
         )
         self._round = Round(request, host.active_members())
         self._round_deadline = now + REPLY_MAX_S

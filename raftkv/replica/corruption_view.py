@@ -59,7 +59,7 @@ class RaftView:
     def has_directory_records(self) -> bool:
         """Return whether the membership registers each voter's data directory.
 
-        Older versions created clusters without these registrations.
+        Data of log format 2 lacks these registrations until all members have been started.
         """
         return bool(self._raft.directory_records)
 

@@ -6,8 +6,7 @@ precedes all later entries on each stream, so no member is past that index yet. 
 index, and then works at its own pace.
 
 A member keeps the result, and adds it to each of its replies in `raftkv.replica.corruption_check`. So the result
-survives a change of leader. If a member gets no request, because it has no leader or the leader runs an older version,
-it starts a pass by itself.
+survives a change of leader. If a member gets no request, because it has no leader, it starts a pass by itself.
 """
 
 from __future__ import annotations
@@ -139,7 +138,7 @@ class Scrub:
         # The time at which the last pass ended, even if that pass was abandoned without a result.
         self._ended_at = self.finished_at
         self.led_at = -math.inf
-        """The time of the last hash request from a leader whose version asks for scrub passes."""
+        """The time of the last hash request from a leader."""
 
     @property
     def last(self) -> ScrubPass | None:

@@ -271,4 +271,4 @@ class NotReplaceable(RequestRefused):
 
 
 class WrongVersion(RequestRefused):
-    """A member runs an older version, which cannot carry out this request."""
+    """The request needs all members, and one of them is not known to run a version that supports it."""

@@ -237,7 +237,6 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
     errors.Unhealthy: _etcd_status(StatusCode.FAILED_PRECONDITION, "UNHEALTHY", "unhealthy cluster"),
     # `NotReplaceable` means that `raftkv member replace` was refused.
     errors.NotReplaceable: StatusTemplate(StatusCode.FAILED_PRECONDITION, "NOT_REPLACEABLE"),
-    # `WrongVersion` means that a member's raftkv version is too old.
     errors.WrongVersion: StatusTemplate(StatusCode.FAILED_PRECONDITION, "WRONG_VERSION"),
     errors.LearnerRefused: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "LEARNER_REFUSED", "rpc not supported for learner"

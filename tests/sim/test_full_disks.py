@@ -319,21 +319,3 @@ async def test_the_others_end_the_alarm_of_a_node_that_is_gone(virtual, then):
         assert await is_put_refused(client) == (then == "operator")
     # The files in which the members have noted that the alarm was for full disks are gone.
     assert not [path for member in others for path in member.node.storage.directory.glob("disk-alarm*")]
-
-
-async def test_under_a_leader_that_gives_no_verdicts_only_the_full_node_ends_its_alarm(virtual):
-    """Under a leader of version 0.5.0, one full follower raises the alarm. It lasts until that follower has room.
-
-    Such a leader does not tell the followers whether a majority has room, so the healthy follower must not end the
-    alarm.
-    """
-    leader, _, short = await start(virtual)
-    # Like version 0.5.0, the leader ignores the free space of all disks.
-    leader.node.raft.room.record_peer = leader.node.api.space.alarm.update = lambda *_: None
-    await leave_free(100, short)
-    async with virtual.client(short) as own, virtual.client(leader) as client:
-        assert await is_put_refused(own)
-        await asyncio.sleep(10)
-        assert await is_put_refused(client)
-        await leave_free(AMPLE_MIB, short)
-        assert not await is_put_refused(client)

@@ -45,19 +45,8 @@ FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
 ACCUSATIONS = ("replica_differs", "replica_damaged", "replicas_disagree")
 
 
-class Versioned(Member):
-    """A member that adds "set aside" to the trace when it gives up its data, and can act like an older version.
-
-    While `is_old`, its node neither scrubs nor understands the scrub's messages.
-    """
-
-    is_old = False
-
-    def _open(self, join_info):
-        super()._open(join_info)
-        if self.is_old:
-            own = self.node.api.scrub
-            own.report = own.work = own.on_request = lambda *_: None
+class TracedMember(Member):
+    """A member that adds "set aside" to the trace when it gives up its data."""
 
     def set_data_aside(self, facts):
         self.cluster.scheduler.note(self.name, "set aside", {})
@@ -67,7 +56,7 @@ class Versioned(Member):
 @contextlib.contextmanager
 def cluster_of(seed=0):
     with Cluster(seed) as cluster:
-        cluster.member_class = Versioned
+        cluster.member_class = TracedMember
         yield cluster
 
 
@@ -145,7 +134,7 @@ async def work(cluster):
 
 
 async def disturb(cluster, seconds):
-    """Freeze, stop and crash random members for `seconds`. Some restart as old versions, until the end."""
+    """Freeze, stop and crash random members for `seconds`."""
     random, end = cluster.random, cluster.scheduler.now + seconds
     while cluster.scheduler.now < end:
         await asyncio.sleep(random.uniform(0.5, 4))
@@ -155,13 +144,7 @@ async def disturb(cluster, seconds):
             continue
         await (member.stop() if random.random() < 0.3 else member.crash(keeps_state=random.random() < 0.5))
         await asyncio.sleep(random.choice((0, 0.5, 4)))
-        member.is_old = random.random() < 0.25
         member.start()
-    for member in cluster.members:
-        if member.is_old:
-            await member.stop()
-            member.is_old = False
-            member.start()
 
 
 async def simulate(cluster):
@@ -379,29 +362,6 @@ async def test_three_different_contents_are_all_kept(virtual):
     await asyncio.sleep(60)
     assert "replicas_disagree" in conditions(*virtual.leaders())
     assert not logged(virtual, "set aside", "replica_differs")
-
-
-@pytest.mark.slow
-async def test_among_older_nodes_a_damaged_one_keeps_its_data_until_they_are_upgraded(virtual):
-    """Members that do not scrub cannot show that they are sound, so they justify no repair."""
-    gone = await start(virtual, 3)
-    *others, victim = virtual.members
-
-    async def restart_others(is_old):
-        for member in others:
-            await member.stop()
-            member.is_old = is_old
-            member.start()
-            await asyncio.sleep(2)
-
-    await restart_others(is_old=True)
-    await damage([victim], gone)
-    await asyncio.sleep(60)
-    assert "replica_damaged" in conditions(victim)
-    assert not logged(virtual, "set aside")
-    await restart_others(is_old=False)
-    await until(lambda: is_settled(virtual))
-    assert logged(virtual, "set aside") == [victim.name]
 
 
 async def test_a_node_without_a_leader_checks_itself(virtual):

@@ -22,24 +22,19 @@ from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import DirectoryId, DirectoryIdentity, Index, NodeId, Role, TermStart
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
-from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
+from raftkv.replica.admission.greeting import TOO_OLD, Greeting, GreetingRefusal, GreetingVerdict
 from raftkv.replica.admission.lineage import LEGACY, LEGACY_ID, Lineage
 from raftkv.replica.admission.standing import Standing
-from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
+from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.state.commands import JUMP_CONTEXT, Group, encode_batch
-from raftkv.state.machine import StateMachine
 
-NOT_A_MEMBER_SUFFIX: Final = "is no member"
-"""The end of the reason with which a non-member is refused. Older versions recognize their removal by this text."""
 RIVAL_REDIALS = 10
 """A refused peer keeps dialing. If it is silent for this many redial intervals, it is assumed to have stopped."""
 LEADERLESS_ELECTIONS = 5
 """After this many election timeouts without a leader, a node suggests remedies such as `raftkv recover`."""
-CLONED_ELECTION_WAIT_TICKS = 1000
-"""How long a cluster that starts from copied data directories waits for its learners to state their feature level."""
+
 
 _NO_GREETING = Greeting()
-_UPGRADE_ADVICE = "start the node with the same version as the other members"
 
 
 class Act(enum.Flag):
@@ -133,9 +128,6 @@ class AdmissionHost(Protocol):
     def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         """Store `starts`, so that `term_starts` returns them from now on."""
 
-    @property
-    def machine(self) -> StateMachine: ...
-
     def renew_directory_id(self, witness: NodeId) -> DirectoryIdentity:
         """Durably give the data directory a new id, because it lacks what the peer `witness` once saw in it."""
 
@@ -152,12 +144,6 @@ class AdmissionHost(Protocol):
         """Raise the LOST_WRITES alarm for `former_member`, which has writes that the cluster lacks.
 
         That node cannot raise the alarm itself, because it is no longer a member.
-        """
-
-    def report_revision_not_raised(self) -> None:
-        """Warn that the cluster starts from copied data directories without raising its revision.
-
-        Revisions may then repeat.
         """
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
@@ -184,7 +170,6 @@ class AdmissionCheck:
         address: str,
         redial_ticks: int,
         rejoins: bool,
-        cloned_election_wait_ticks: int = CLONED_ELECTION_WAIT_TICKS,
     ) -> None:
         """
         Args:
@@ -200,12 +185,11 @@ class AdmissionCheck:
         self._address = address
         self._redial_ticks = redial_ticks
         self._rejoins = rejoins
-        self._cloned_election_wait_ticks = cloned_election_wait_ticks
         self._evidence = Evidence(raft, host.term_starts)
         # The first entry of each term of this leader holds no commands, only this process's random `incarnation`
         # number. That makes the entry unique, so that two leaders of the same term can be told apart.
         raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
-        raft.cloned_election_context = self._cloned_election_context
+        raft.cloned_election_context = JUMP_CONTEXT
         # The first entry of each recent term, as reported by the sender of the snapshot that is being received.
         self._snapshot_term_starts: Sequence[TermStart] = ()
         # For each peer's data directory whose committed entries conflict with this node's, the tick at which this node
@@ -319,7 +303,7 @@ class AdmissionCheck:
         if refusal is None and is_snapshot:
             self._snapshot_term_starts = greeting.term_starts
             if not self.lineage.id:
-                self._bind_to_leader(greeting)
+                self._bind(greeting.lineage)
         self.update()
         return refusal and refusal._replace(greeting=self.greeting(sender))
 
@@ -343,18 +327,13 @@ class AdmissionCheck:
             self._hear(peer, refusal.greeting)
             if refusal.verdict is GreetingVerdict.FORKED:
                 self._hear_of_fork(peer, refusal.greeting)
-        # A peer of an older version also says "is no member" of members that it has not heard of yet. This node
-        # therefore believes such a peer only if it has no data to lose.
-        if refusal.verdict is GreetingVerdict.REMOVED or (
-            refusal.greeting is None and refusal.reason.endswith(NOT_A_MEMBER_SUFFIX) and not self._has_data
-        ):
+        if refusal.verdict is GreetingVerdict.REMOVED:
             self._removed_by.add(peer)
         self.update()
 
     def trusts(self, caller: PeerCaller) -> bool:
         """Return whether all messages of `caller` may be handled unchecked. If not, each must pass `screen`."""
-        lineage = caller.greeting.lineage
-        return lineage is not None and lineage.id == self._trusted_id and caller in self.callers
+        return caller.greeting.lineage.id == self._trusted_id and caller in self.callers
 
     def screen(self, caller: PeerCaller, message: object) -> bool:
         """Return whether a peer's message may be handled.
@@ -364,16 +343,16 @@ class AdmissionCheck:
         raft = self._raft
         own = self.lineage
         greeting = caller.greeting
-        if not self._may(Act.TALK) or caller not in self.callers or self._is_foreign(caller.node, greeting):
+        if not self._may(Act.TALK) or caller not in self.callers or self._is_foreign(greeting):
             return False
         other = greeting.lineage
         if isinstance(message, (Append, Heartbeat)):
             if not own.id and message.term >= raft.term:
-                self._bind_to_leader(greeting)
+                self._bind(greeting.lineage)
         elif isinstance(message, (PreVote, Vote)):
             if not self._may(Act.VOTE):
                 return False
-            if other is not None and not other.id and (own.id or own.origin != other.origin == 0):
+            if not other.id and (own.id or own.origin != other.origin == 0):
                 # The candidate cannot win, because it has no lineage id, whereas this node has one or began with a
                 # restored or recovered state. Ignore the request instead of rejecting it, so that neither node adopts
                 # the other's term.
@@ -407,25 +386,10 @@ class AdmissionCheck:
 
     def _is_kin(self, peer: NodeId, greeting: Greeting) -> bool:
         """Return whether the peer shares this node's lineage, even if one of the two does not know its id."""
-        return (
-            self._is_recorded_by(greeting)
-            or self._has_on_record(peer, greeting.directory)
-            or self._follows_older_peer(greeting)
-        )
+        return self._is_recorded_by(greeting) or self._has_on_record(peer, greeting.directory)
 
-    def _is_foreign(self, peer: NodeId, greeting: Greeting) -> bool:
-        own = self.lineage
-        if greeting.cluster_id != self._cluster_id:
-            return True
-        if greeting.lineage is not None:
-            return own.excludes(greeting.lineage)
-        # A peer of an older version sends no lineage. It counts as foreign if the rest of its greeting rules out this
-        # node's lineage.
-        if not own.excludes(LEGACY) or self._has_on_record(peer, greeting.directory):
-            return False
-        if not greeting.level:
-            return bool(own.origin)
-        return 0 < greeting.last < own.base or self._claims_this_node(greeting)
+    def _is_foreign(self, greeting: Greeting) -> bool:
+        return greeting.cluster_id != self._cluster_id or self.lineage.excludes(greeting.lineage)
 
     def _claims_this_node(self, greeting: Greeting) -> bool:
         """Return whether the sender of `greeting` has registered a different data directory for this node."""
@@ -441,21 +405,11 @@ class AdmissionCheck:
 
     def _objection(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
         """Return the reason why `sender` may not talk to this node, or None if it may."""
-        raft = self._raft
-        machine = self._host.machine
         if mismatch := self.cluster_mismatch(greeting):
             return GreetingRefusal(mismatch)
-        if greeting.level < RESTRICTIONS_LEVEL and machine.has_had_restrictions:
-            return GreetingRefusal(
-                f"this cluster has users, roles or quotas, which this node's version would ignore: {_UPGRADE_ADVICE}"
-            )
-        if greeting.level < ROLLBACK_LEVEL and machine.has_had_rollback:
-            problem = "this cluster has started from copies or lost writes, which this node's version would ignore"
-            return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
-        if not greeting.level and raft.directory_records:
-            problem = "this cluster registers data directories, which this node's version does not support"
-            return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
-        if self._is_foreign(sender, greeting):
+        if greeting.is_too_old:
+            return GreetingRefusal(TOO_OLD)
+        if self._is_foreign(greeting):
             return GreetingRefusal(
                 "another history: the nodes' data comes from different bootstraps, restores or recoveries"
             )
@@ -466,7 +420,7 @@ class AdmissionCheck:
                 "the nodes have committed different entries, after a disk was rolled back", GreetingVerdict.FORKED
             )
         if self._is_removed(sender, greeting):
-            return GreetingRefusal(f"node {sender:x} {NOT_A_MEMBER_SUFFIX}", GreetingVerdict.REMOVED)
+            return GreetingRefusal(f"node {sender:x} is no member", GreetingVerdict.REMOVED)
         return None
 
     def _is_removed(self, peer: NodeId, greeting: Greeting) -> bool:
@@ -479,7 +433,7 @@ class AdmissionCheck:
             return False
         if greeting.blank:
             return raft.role is Role.LEADER and raft.log.applied >= raft.term_start_index
-        return self._applied >= (greeting.last if greeting.lineage is None else greeting.applied)
+        return self._applied >= greeting.applied
 
     def _objection_to_directory(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
         """Return a refusal if the sender's data directory seems to lack a term or entry that it once had.
@@ -496,18 +450,18 @@ class AdmissionCheck:
     def _hear(self, sender: NodeId, greeting: Greeting) -> None:
         raft = self._raft
         other = greeting.lineage
-        if other is not None and other.id and greeting.cluster_id == self._cluster_id:
+        if other.id and greeting.cluster_id == self._cluster_id:
             if self.lineage.id == 0 and self._is_recorded_by(greeting) and not self.lineage.excludes(other):
                 self._bind(other)
             elif self.lineage.id == LEGACY_ID != other.id and self._is_kin(sender, greeting):
-                # This node's log was written by an older version, which stored no lineage id. Adopt the peer's id.
+                # This node's log has no stored lineage id, but the peer shares its lineage. Adopt the peer's id.
                 self._bind(other)
-        if self._is_foreign(sender, greeting):
+        if self._is_foreign(greeting):
             self._hear_rival(sender, greeting)
             return
         self._rivals.pop(sender, None)
         self._invited.pop(sender, None)
-        if other is not None and other.is_superseded:
+        if other.is_superseded:
             if other.id == self.lineage.id:
                 self._save(replace(self.lineage, is_superseded=True))
             return
@@ -518,7 +472,7 @@ class AdmissionCheck:
             is_copy_with_data = self._is_own(greeting.yours.directory) and self._has_data
             self._is_latecomer |= greeting.yours.directory != raft.directory.id and not is_copy_with_data
             self._is_unrecorded = greeting.yours.directory not in (0, raft.directory.id)
-        self._has_met_backup |= other is not None and bool(other.origin)
+        self._has_met_backup |= bool(other.origin)
         if greeting.directory.id in self._forked_at or self._has_forked_from(greeting):
             self._hear_of_fork(sender, greeting)
 
@@ -540,7 +494,7 @@ class AdmissionCheck:
             self._host.report_lost_writes(peer)
 
     def _hear_rival(self, sender: NodeId, greeting: Greeting) -> None:
-        other = greeting.lineage or LEGACY
+        other = greeting.lineage
         is_same_cluster = greeting.cluster_id == self._cluster_id
         if is_same_cluster and other.id == LEGACY_ID and self._is_kin(sender, greeting):
             # The peer has the same lineage but lacks its id. The peer adopts the id when it hears from this node.
@@ -562,7 +516,7 @@ class AdmissionCheck:
         The result is True only if this node has no data.
         """
         own = self.lineage
-        other = greeting.lineage or LEGACY
+        other = greeting.lineage
         founders = self._raft.conf.founders
         if own.id in (0, LEGACY_ID) or own.origin not in (0, other.origin) or self._has_data or other.is_superseded:
             return False
@@ -582,7 +536,7 @@ class AdmissionCheck:
             # data decide which lineage began later.
             return not self._follows_formed_cluster
         own = self.lineage
-        other = greeting.lineage or LEGACY
+        other = greeting.lineage
         # Lineage A is older than lineage B if one of A's registered voters went on to begin B. That does not follow if
         # the voter joined B only after B was formed (`is_latecomer`), because A may then be the later lineage, from
         # which the voter has returned.
@@ -591,18 +545,6 @@ class AdmissionCheck:
         if claims_rival != is_claimed and not (other if claims_rival else own).is_latecomer:
             return is_claimed
         return (own.began_s, own.id) > (other.began_s, other.id)
-
-    def _bind_to_leader(self, greeting: Greeting) -> None:
-        """Adopt the lineage of the leader that has sent `greeting`.
-
-        A leader of an older version sends no lineage. The lineage is then taken from one of its followers, if possible.
-        """
-        followers = [other.lineage for other in self._greetings.values() if other.is_formed and other.lineage]
-        self._bind(greeting.lineage or next(iter(followers), LEGACY))
-
-    def _follows_older_peer(self, greeting: Greeting) -> bool:
-        """Return whether the leader named in `greeting` runs an older version, and is connected to this node too."""
-        return any(caller.node == greeting.leader and caller.greeting.lineage is None for caller in self.callers)
 
     def _bind(self, lineage: Lineage) -> None:
         self._save(replace(lineage, is_latecomer=self._is_latecomer, is_superseded=False))
@@ -625,29 +567,13 @@ class AdmissionCheck:
     # Inputs from the node.
 
     def begin_lineage(self) -> None:
-        """Begin a new lineage with a random id, or adopt `LEGACY` if an older version has set up the cluster.
+        """Begin a new lineage with a random id, or adopt `LEGACY` if the cluster was formed without one.
 
         A leader without a lineage must call this before its first entry.
         """
         lineage_id, now_s = self._host.new_lineage()
-        # A cluster without founding members was set up by an older version, which may still run on other members. Such
-        # a cluster keeps the `LEGACY` lineage.
+        # A cluster without founding members is already formed, and the other members' logs count as `LEGACY`.
         self._bind(replace(self.lineage, id=lineage_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
-
-    def _cloned_election_context(self) -> bytes | None:
-        """Return the command that raises the revision when the cluster starts from copied data directories.
-
-        Return None to keep waiting for the members' feature levels, and b"" if some member may not understand the
-        command.
-        """
-        if self.feature_level >= ROLLBACK_LEVEL or self._host.machine.has_had_rollback:
-            return JUMP_CONTEXT
-        # Every voter has stated its feature level, because all voters took part in this election. But a learner may
-        # still be starting, so wait for it.
-        if not self.feature_level and self._raft.now - self._raft.leader_since < self._cloned_election_wait_ticks:
-            return None
-        self._host.report_revision_not_raised()
-        return b""
 
     def on_event(self, event: RaftEvent) -> None:
         """React to a Raft event: a conflict between committed entries, a won election, or an accepted snapshot."""
@@ -692,7 +618,7 @@ class AdmissionCheck:
         self._trusted_id = self.lineage.id if self.lineage.id and self._may(Act.VOTE) else -1
         for caller in list(self.callers):
             greeting = caller.greeting
-            is_refused = greeting.directory.id in self._forked_at or self._is_foreign(caller.node, greeting)
+            is_refused = greeting.directory.id in self._forked_at or self._is_foreign(greeting)
             if not self._may(Act.TALK) or is_refused or self._is_long_removed(caller):
                 self._close(caller)
         self._update_standing()
@@ -736,8 +662,8 @@ class AdmissionCheck:
             greeting
             for greeting, _, is_related in self._rivals.values()
             if is_related
-            and not (other := greeting.lineage or LEGACY).is_superseded
-            and (greeting.has_data or greeting.lineage is None or other.origin not in (0, self.lineage.origin))
+            and not greeting.lineage.is_superseded
+            and (greeting.has_data or greeting.lineage.origin not in (0, self.lineage.origin))
         ]
 
     def _must_not_form(self) -> bool:

@@ -13,6 +13,7 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from raftkv.common.versions import OLDEST_PEER
 from raftkv.raft.types import (
     UNKNOWN_DIRECTORY,
     DirectoryId,
@@ -26,17 +27,26 @@ from raftkv.raft.types import (
 )
 from raftkv.replica.admission.lineage import Lineage
 
+TOO_OLD = (
+    f"a member runs a version of raftkv before {OLDEST_PEER}, which cannot share a cluster with this one: upgrade "
+    f"every node to {OLDEST_PEER} first, or stop all nodes before you start them with the new version"
+)
+"""The reason with which a node refuses a peer of a release before `OLDEST_PEER`."""
+
 _NO_PROMISE = Promise()
 _NO_ENTRY = EntryMark()
+_UNBOUND = Lineage()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Greeting:
-    """What a node tells a peer about itself and its log. Fields that an older version omits have their defaults."""
+    """What a node tells a peer about itself and its log."""
 
     cluster_id: int = 0
     address: str = ""
     """Where the sender listens for peers."""
+    is_too_old: bool = False
+    """Whether the sender has stated a version before `OLDEST_PEER`."""
     level: int = 0
     """The sender's feature level, which says what kinds of log entries its version understands."""
     directory: DirectoryIdentity = UNKNOWN_DIRECTORY
@@ -48,7 +58,7 @@ class Greeting:
     yours: Promise = _NO_PROMISE
     """The receiver's data directory as registered at the sender, and the term and index that the directory reached."""
 
-    lineage: Lineage | None = None
+    lineage: Lineage = _UNBOUND
     applied: Index = 0
     """The log index up to which the sender has applied membership changes."""
     committed: EntryMark = _NO_ENTRY
@@ -92,4 +102,4 @@ class GreetingRefusal(NamedTuple):
     reason: str
     verdict: GreetingVerdict = GreetingVerdict.NONE
     greeting: Greeting | None = None
-    """The greeting of the refusing node; None if that node runs an older version."""
+    """The greeting of the refusing node; None if that node has refused the call before its admission check."""

@@ -195,8 +195,7 @@ class Caller:
         identity = self._identity or self._find_identity()
         # Attach the caller's identity even while authentication is disabled, because authentication may be enabled
         # before the command is applied. Skip the wrapper that carries the identity if the cluster has never had
-        # restrictions (users, roles or quotas). Only such a cluster may have members that run an older raftkv version,
-        # which cannot decode the wrapper.
+        # restrictions (users, roles or quotas), because there are then no permissions to check.
         if identity and machine.has_had_restrictions:
             return _AS_USER, encode_as_user(identity, kind, payload)
         if machine.auth.enabled:
@@ -208,6 +207,13 @@ class Caller:
         if kind in _KINDS_ALLOWED_WITHOUT_USER and not self._node.machine.auth.enabled:
             await self._node.read_barrier(deadline)
         return await self._node.propose(*self.wrap_with_identity(kind, payload), deadline)
+
+    async def execute(self, kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
+        """Propose a command as `propose` does, but raise `Refused` if the state machine rejects it."""
+        result = await self.propose(kind, payload, deadline)
+        if isinstance(result, Refusal):
+            raise Refused(result)
+        return result
 
 
 class Access:

@@ -17,14 +17,12 @@ from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.lineage import LEGACY_ID, Lineage, lineage_at_start
 from raftkv.replica.admission.standing import Standing
-from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.disk.log_compaction import WriteLog
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.environment import Environment
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import RECONNECT_BACKOFF, Peers
 from raftkv.server.settings.config import NodeConfig
-from raftkv.state.machine import StateMachine
 from raftkv.storage import set_aside
 
 
@@ -126,10 +124,6 @@ class NodeAdmissionHost:
         log = self._storage.log
         self._write_log(lambda: log.save_term_starts(starts))
 
-    @property
-    def machine(self) -> StateMachine:
-        return self._storage.machine
-
     def renew_directory_id(self, witness: NodeId) -> DirectoryIdentity:
         structlog.get_logger().error(
             "store_lost",
@@ -148,23 +142,14 @@ class NodeAdmissionHost:
     def close(self, caller: PeerCaller) -> None:
         self._incoming.cancel(caller)
 
-    def report_revision_not_raised(self) -> None:
-        structlog.get_logger().error(
-            "revision_not_raised",
-            detail="the cluster starts from copies, but a member is down or runs an older version. If the originals "
-            "took writes after they were copied, their revisions and fencing tokens are given out again",
-            way_out="in that case, run `raftkv snapshot save` and restore every node from that file",
-        )
-
     def report_lost_writes(self, former_member: NodeId) -> None:
         directory = f"the preserved directory of the removed member {former_member:x}"
         detail = f"unknown revisions; export them with `raftkv lost-writes` from {directory}"
         structlog.get_logger().error("lost_writes", detail=detail)
-        if self.admission_check.feature_level >= ROLLBACK_LEVEL:
-            loss = LostWrites(directory=directory, detail=detail)
-            self._raise_alarm(
-                AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=former_member, alarm=LOST_WRITES, lost_writes=loss)
-            )
+        loss = LostWrites(directory=directory, detail=detail)
+        self._raise_alarm(
+            AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=former_member, alarm=LOST_WRITES, lost_writes=loss)
+        )
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         self._log_standing()

@@ -247,10 +247,12 @@ class MemberChanges:
         if self._node.leader != self._node.node_id:
             raise NotLeader(self._node.leader)
         # `conf.founders` lists the members that bootstrap a new cluster. When bootstrapping ends, that list is cleared,
-        # and `conf.directories` registers the voters' data directories. If both are empty, a member runs a version that
-        # is too old to support this registration.
+        # and `conf.directories` registers the voters' data directories. Data of log format 2 has neither, until every
+        # member has reported its directory.
         if not self._node.conf.directories and not self._node.conf.founders:
-            raise WrongVersion("a member runs an older version of raftkv: upgrade all nodes before changing members")
+            raise WrongVersion(
+                "the members' data directories are not registered yet: start all members before changing members"
+            )
 
     async def _reject_node_of_any_cluster(self, address: str) -> None:
         """Raise if the node at `address` already belongs to a cluster, because such a node cannot join."""

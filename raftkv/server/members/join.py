@@ -211,15 +211,7 @@ async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[st
             "or start the node with --rejoin"
         )
     request = MemberAddRequest(peerURLs=config.peer_urls, name=config.name)
-    try:
-        added = MemberAddResponse.FromString(await call_node(dial, address, add_path, request.SerializeToString()))
-    except CallStatus as status:
-        if status.code is not grpc.StatusCode.UNIMPLEMENTED:
-            raise
-        raise _AddressUnusable(
-            f"the node at {address} runs an older version, which adds no members at its peer port: "
-            f"run `{_add_command(config)}`, then start the node again"
-        ) from status
+    added = MemberAddResponse.FromString(await call_node(dial, address, add_path, request.SerializeToString()))
     return join_result(config, added.header.cluster_id, added.member.ID, added.members)
 
 

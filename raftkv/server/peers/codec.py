@@ -1,6 +1,6 @@
 """Converts the messages between nodes to protobuf and back.
 
-Some names in the .proto file date from the first release, and differ from the names in Python:
+Some names in the .proto file differ from the names in Python:
 
     .proto        Python
     ask, answer   request, reply
@@ -182,7 +182,8 @@ def _encode_hash_request(out: pb.PeerMessage, message: StateHashRequest) -> None
 
     `round` is the id of the comparison, and `format` is the version of the hash format.
     """
-    out.hash_ask.CopyFrom(pb.HashAsk(**asdict(message)))
+    # A node of 0.11.0 heeds `is_disputed` only if `scrubs` is set.
+    out.hash_ask.CopyFrom(pb.HashAsk(**asdict(message), scrubs=True))
 
 
 def _encode_hash_reply(out: pb.PeerMessage, message: StateHashReply) -> None:
@@ -304,9 +305,7 @@ _FROM_WIRE: dict[str, Callable[[Any], PeerMessage]] = {
     "forward": _decode_forward,
     "lease_ask": lambda proto: LeaseRequest(proto.term, proto.context, tuple(proto.renew), tuple(proto.look)),
     "lease_answer": _decode_lease_reply,
-    "hash_ask": lambda proto: StateHashRequest(
-        proto.term, proto.round, proto.index, proto.format, proto.scrubs, proto.is_disputed
-    ),
+    "hash_ask": lambda proto: StateHashRequest(proto.term, proto.round, proto.index, proto.format, proto.is_disputed),
     "hash_answer": _decode_hash_reply,
     "hash_verdict": lambda proto: StateHashVerdict(
         proto.term, proto.index, proto.hash, proto.format, proto.round, _SENTENCES.get(proto.sentence, Sentence.SUSPECT)

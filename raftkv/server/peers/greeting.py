@@ -1,7 +1,7 @@
 """Converts a `Greeting` and a `GreetingRefusal` to gRPC metadata and back.
 
-A *greeting* describes the calling node to a peer. Numbers are hexadecimal, and separated by dots. The headers below
-form three groups. Older versions of raftkv send only the first one or two groups, and ignore unknown headers.
+A *greeting* describes the calling node to a peer. Numbers are hexadecimal, and separated by dots. Unknown headers are
+ignored.
 
     raftkv-cluster, raftkv-from, raftkv-to    ids of the cluster, of the caller, and of the called node
     raftkv-incarnation                        a number that changes with each start of the caller
@@ -9,7 +9,7 @@ form three groups. Older versions of raftkv send only the first one or two group
     raftkv-store      the id of the caller's data directory, followed by the directory's previous ids
     raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
     raftkv-yours      the called node's registered directory id, and the index that its log must reach; optional
-    raftkv-version    version of the caller's program
+    raftkv-version    the caller's version of raftkv; a release before `OLDEST_PEER` is refused
     raftkv-level      which log entries the caller understands; see `raftkv.replica.levels`
     raftkv-address    where the caller listens for peers
 
@@ -24,12 +24,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Mapping
-from dataclasses import astuple, replace
+from dataclasses import astuple
 from itertools import chain
 
 import grpc
 
 import raftkv
+from raftkv.common.versions import is_too_old
 from raftkv.raft.types import DirectoryIdentity, EntryMark, Promise, TermStart
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
 from raftkv.replica.admission.lineage import Lineage
@@ -50,15 +51,12 @@ def to_headers(greeting: Greeting) -> tuple[tuple[str, str], ...]:
         ("raftkv-version", raftkv.__version__),
         ("raftkv-level", _format([greeting.level])),
         ("raftkv-address", greeting.address),
+        ("raftkv-history", _format(astuple(greeting.lineage))),
+        ("raftkv-entries", _format([*greeting.committed, *greeting.newest])),
+        ("raftkv-standing", _format([greeting.applied, yours.term, greeting.invited, *flags])),
     ]
     if yours.directory:
         headers.append(("raftkv-yours", _format([yours.directory, yours.last])))
-    if greeting.lineage is not None:
-        headers += [
-            ("raftkv-history", _format(astuple(greeting.lineage))),
-            ("raftkv-entries", _format([*greeting.committed, *greeting.newest])),
-            ("raftkv-standing", _format([greeting.applied, yours.term, greeting.invited, *flags])),
-        ]
     if greeting.term_starts:
         headers.append(("raftkv-terms", _format(chain.from_iterable(greeting.term_starts))))
     return tuple(headers)
@@ -71,30 +69,23 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
         ValueError: a header is malformed. The message names it.
     """
     cluster_id, *_ = _parse(headers, "raftkv-cluster", 1)
-    if "raftkv-store" not in headers:
-        return Greeting(cluster_id=cluster_id)
     directory_id, *previous_ids = _parse(headers, "raftkv-store", 1)
     blank = headers.get("raftkv-log", BLANK) == BLANK
     term, last, *_ = (0, 0) if blank else _parse(headers, "raftkv-log", 2)
     your_directory, your_last, *_ = _parse(headers, "raftkv-yours", 2) if "raftkv-yours" in headers else (0, 0)
-    greeting = Greeting(
-        cluster_id=cluster_id,
-        address=headers.get("raftkv-address", ""),
-        level=_parse(headers, "raftkv-level", 1)[0] if "raftkv-level" in headers else 1,
-        directory=DirectoryIdentity(directory_id, origins=tuple(previous_ids)),
-        term=term,
-        last=last,
-        blank=blank,
-        yours=Promise(your_directory, last=your_last),
-    )
-    if "raftkv-history" not in headers:
-        return greeting
     lineage_id, began_s, origin, base, is_latecomer, is_superseded, *_ = _parse(headers, "raftkv-history", 6)
     entries = _parse(headers, "raftkv-entries", 6)
     applied, your_term, invited, has_data, is_formed, leader, *_ = _parse(headers, "raftkv-standing", 6)
     terms = _parse(headers, "raftkv-terms", 4) if "raftkv-terms" in headers else []
-    return replace(
-        greeting,
+    return Greeting(
+        cluster_id=cluster_id,
+        address=headers.get("raftkv-address", ""),
+        is_too_old=is_too_old(headers.get("raftkv-version", "")),
+        level=_parse(headers, "raftkv-level", 1)[0],
+        directory=DirectoryIdentity(directory_id, origins=tuple(previous_ids)),
+        term=term,
+        last=last,
+        blank=blank,
         yours=Promise(your_directory, your_term, your_last),
         lineage=Lineage(lineage_id, began_s, origin, base, bool(is_latecomer), bool(is_superseded)),
         applied=applied,

@@ -329,10 +329,7 @@ class Peers:
         self._link_tasks.pop(peer).cancel()
 
     def redial(self) -> None:
-        """Reopen all streams to send each peer a new greeting (this node's description of itself).
-
-        Unlike `greet_again`, this works with peers that run older versions.
-        """
+        """Reopen all streams to send each peer a new greeting (this node's description of itself)."""
         for link in self._links.values():
             link.reset()
 

@@ -22,7 +22,6 @@ import structlog
 from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.common.unreadable import Unreadable
 from raftkv.common.user_text import shell_word
-from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.errors import NoRoom, RequestError
 from raftkv.server.node_api import NodeApi
 from raftkv.server.recovery import preserved
@@ -47,7 +46,7 @@ async def report_lost_writes(node: NodeApi) -> None:
             "writes_preserved",
             path=str(directory),
             detail="this node had writes that its cluster may lack. It finds them once it has caught up, and raises "
-            "the alarm LOST_WRITES once all members run this version and were reached",
+            "the alarm LOST_WRITES",
             way_out=f"keep the directory; {_way_out(directory)}",
         )
     # Compare all directories with the cluster's state before proposing any alarm. A proposal may have to wait for other
@@ -107,10 +106,6 @@ async def _compare(node: NodeApi, directory: Path) -> LostWrites:
 
 async def _propose(node: NodeApi, request: AlarmRequest) -> bool:
     """Try to raise the alarm, and return whether it is committed."""
-    if node.feature_level < ROLLBACK_LEVEL:
-        # Not all members are known to support this alarm yet. An older member would reject the command, and its state
-        # would then differ from that of the other members.
-        return False
     try:
         return not isinstance(await node.propose(CommandKind.ALARM, request.SerializeToString(), None), Refusal)
     except RequestError:

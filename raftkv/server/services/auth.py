@@ -30,7 +30,6 @@ from raftkv.server.health.verdict import Needs
 from raftkv.server.load.limits import request_limits
 from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
-from raftkv.server.services.restrictions import propose_restriction
 from raftkv.state.commands import CommandKind
 from raftkv.state.records.auth import ROOT, AuthState
 from raftkv.state.results import RefusalCode
@@ -230,7 +229,7 @@ class AuthService:
             if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
                 request = await self._with_hashed_password(request)
             payload = AuthChange(**{field: request}).SerializeToString()
-            await propose_restriction(self._node, caller, CommandKind.AUTH_CHANGE, payload, deadline_of(context))
+            await caller.execute(CommandKind.AUTH_CHANGE, payload, deadline_of(context))
             # The response to every change has only a header, so one message type serves for all of them.
             return encode_response(self._node, pb.AuthEnableResponse())
 

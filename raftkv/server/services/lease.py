@@ -40,7 +40,6 @@ from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX, contender_key, join_txn
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
-from raftkv.server.errors import WrongVersion
 from raftkv.server.load.limits import request_limits
 from raftkv.server.load.pools import ReplicatedPool
 from raftkv.server.node_api import NodeApi, fill_header
@@ -54,8 +53,6 @@ from raftkv.state.validate import check_lease_grant, check_size
 
 MIN_TTL_IN_ELECTION_TIMEOUTS = 3
 """The minimum TTL of a lease, in election timeouts. It ensures that a failover alone never makes a lease expire."""
-NEGATIVE_IDS_FEATURE_LEVEL = 2
-"""The first feature level (version of the log entry format) that allows negative lease ids."""
 LEASES_MAX = 1_000_000
 """The limit on the number of leases in the cluster. Every node keeps all leases in memory."""
 PENDING_KEEP_ALIVES_MAX = 4_096
@@ -238,17 +235,11 @@ class LeaseService:
 
         Raises:
             InvalidRequest: the request or the time to live is too large.
-            WrongVersion: the id is negative, and an older node in the cluster would refuse it.
             TooManyRequests: the cluster has too many leases.
         """
         check_size(len(raw), self._limits)
         request = LeaseGrantRequest.FromString(raw)
         check_lease_grant(request)
-        if request.ID < 0 and self._node.feature_level < NEGATIVE_IDS_FEATURE_LEVEL:
-            # An older node would refuse to apply such a grant, so its state would differ from the other nodes'.
-            raise WrongVersion(
-                "a member runs an older version of raftkv: upgrade all nodes before using negative lease ids"
-            )
         lease = request.ID or self._node.environment.random.randrange(1, 1 << 63)
         if lease not in self._node.machine.leases:
             self.pool.claim(caller.rate_limit_key, lease, self._node.config.request_timeout_s)

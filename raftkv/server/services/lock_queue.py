@@ -560,9 +560,7 @@ class LockQueue:
             return TxnResponse.FromString(bytes(await self._reads.txn(request)))
 
     async def _propose(self, caller: Caller, request: TxnRequest, deadline: float | None) -> TxnResponse:
-        result = await caller.propose(CommandKind.TXN, request.SerializeToString(), deadline)
-        if isinstance(result, Refusal):
-            raise Refused(result)
+        result = await caller.execute(CommandKind.TXN, request.SerializeToString(), deadline)
         if isinstance(result, LazyResponse):
             return TxnResponse.FromString(bytes(await self._reads.finish_write(result)))
         assert isinstance(result, TxnResponse)

@@ -46,7 +46,7 @@ from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.state.commands import CommandKind
 from raftkv.state.records.alarms import alarm_matches
-from raftkv.state.results import Refusal, Refused
+from raftkv.state.results import Refused
 
 ETCD_VERSION = "3.6.0"
 """The etcd version that raftkv imitates. Clients parse the version to decide which features to use."""
@@ -126,9 +126,7 @@ class MaintenanceService:
                 name = f"{AlarmType.Name(request.alarm)} ({request.alarm})"
                 raise InvalidField("alarm", f"{name} cannot be activated; use NOSPACE (1) or CORRUPT (2)")
             caller = self._access.caller(context)
-            result = await caller.propose(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
-            if isinstance(result, Refusal):
-                raise Refused(result)
+            await caller.execute(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
             if request.action == AlarmRequest.ACTIVATE:
                 alarms = [AlarmMember(memberID=request.memberID, alarm=request.alarm)]
             else:

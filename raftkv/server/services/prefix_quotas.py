@@ -11,7 +11,6 @@ from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import InvalidField, RequestError
 from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
-from raftkv.server.services.restrictions import propose_restriction
 from raftkv.state.commands import CommandKind
 from raftkv.state.layout.keys import prefix_end
 
@@ -49,9 +48,7 @@ class PrefixQuotaService:
         node = self._node
         caller = self._access.caller(context)
         deadline = deadline_of(context)
-        # *Restriction* is the collective term for users, roles and quotas. `propose_restriction` proposes the command
-        # only if all members run a raftkv version that supports restrictions.
-        await propose_restriction(node, caller, CommandKind.QUOTA_SET, request.SerializeToString(), deadline)
+        await caller.execute(CommandKind.QUOTA_SET, request.SerializeToString(), deadline)
         try:
             # Whenever the state machine applies a log entry, it also counts a few more of the existing keys. To keep
             # the count going, propose QUOTA_COUNT entries, which have no other effect. `uncounted` is the next key to
@@ -73,7 +70,7 @@ class PrefixQuotaService:
         _check_prefix(prefix)
         caller = self._access.caller(context)
         payload = pb.QuotaDeleteRequest(prefix=prefix).SerializeToString()
-        result = await propose_restriction(self._node, caller, CommandKind.QUOTA_DELETE, payload, deadline_of(context))
+        result = await caller.execute(CommandKind.QUOTA_DELETE, payload, deadline_of(context))
         assert isinstance(result, pb.QuotaDeleteResponse), "expected the result of QUOTA_DELETE"
         return encode_response(self._node, result)
 

@@ -82,10 +82,7 @@ class SnapshotReceiver:
             return
         # The first chunk describes the snapshot, and has no data.
         header = raft_pb2.SnapshotChunk.FromString(message)
-        # Send keepalives, which say that this node is still busy, unless the sender runs raftkv's first release and
-        # would misinterpret them. Only that release omits the flag `lists_blocks`, with which a sender offers to send
-        # only selected blocks of the snapshot.
-        async with sending_keepalives(call) if header.lists_blocks else contextlib.nullcontext():
+        async with sending_keepalives(call):
             if self._cancellable_transfer is not None:
                 # The sender of the earlier transfer has disconnected, or is no longer the leader.
                 self._cancellable_transfer.cancel()
@@ -157,4 +154,4 @@ class SnapshotReceiver:
         # state. So report it with the higher term, because Raft would ignore a message from an older term.
         term = max(header.term, self._raft.term)
         self._on_received(sender, term, codec.meta_from_wire(header.meta), state_name)
-        acknowledge(call, raft_pb2.SnapshotAck(offset=header.total_bytes, done=True))
+        acknowledge(call, raft_pb2.SnapshotAck(done=True))

@@ -15,10 +15,6 @@ A transfer has these steps:
 If the receiver has a different version of a block, only the difference is sent, much as in rsync. The receiver splits
 its version into *pieces* and includes their digests in the want. The sender responds with a *recipe*. The recipe
 says which pieces to reuse, and which new bytes to insert.
-
-*Legacy* nodes, which run raftkv's first release, support neither `lists_blocks` nor `wants_list`. If either side is a
-legacy node, the receiver responds to the header with an offset: the number of bytes that it has from an interrupted
-transfer. The sender then sends the rest of the file, and waits for an acknowledgement after each chunk.
 """
 
 from __future__ import annotations
@@ -40,7 +36,7 @@ from raftkv.server.tasks import to_thread_uncancellable
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.assembly import AssembledSnapshot, Want
-from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile
+from raftkv.storage.snapshots.files import SnapshotFile
 from raftkv.storage.snapshots.format import Records
 
 CHUNK_BYTES: Final = 256 << 10
@@ -56,10 +52,6 @@ SILENCE_S: Final = 10.0
 NO_ROOM_PAUSE_S: Final = 1.0
 """The sender or receiver pauses this long before it reports a lack of disk space, because Raft then requests another
 transfer at once.
-"""
-LEGACY_BUILD_BYTES_PER_S: Final = 1 << 20
-"""The assumed speed at which a receiver that runs raftkv's first release builds its state. Such a receiver is silent
-while building, so the sender extends its timeout by the estimated build time.
 """
 
 
@@ -86,14 +78,12 @@ class OutgoingTransfer:
                 snapshot_id=file.snapshot_id,
                 total_bytes=file.size,
                 digest=file.digest,
+                # Without this flag, a node of 0.11.0 expects the whole file.
                 lists_blocks=True,
             )
         )
-        ack = await self._read_ack()
-        if ack.wants_list:
-            await self._send_requested_blocks()
-        else:
-            await self._send_from(ack.offset)
+        await self._read_ack()
+        await self._send_requested_blocks()
 
     async def _send_requested_blocks(self) -> None:
         """Send the list of blocks, then the blocks that the receiver wants."""
@@ -121,21 +111,6 @@ class OutgoingTransfer:
             offset += len(chunk.data)
             await asyncio.sleep(len(chunk.data) / BYTES_PER_S_MAX)
 
-    async def _send_from(self, offset: int) -> None:
-        """Send the file from `offset` to its end, for a receiver that runs raftkv's first release."""
-        size = self._file.size
-        while offset < size:
-            chunk = await to_thread_uncancellable(self._file.read, offset, CHUNK_BYTES)
-            end = offset + len(chunk.data)
-            await self._send(
-                raft_pb2.SnapshotChunk(offset=offset, data=chunk.data, crc32c=chunk.crc32c, last=end >= size)
-            )
-            await self._read_ack()
-            offset = end
-        self._call.half_close()
-        if not (await self._read_ack(extra_s=size / LEGACY_BUILD_BYTES_PER_S)).done:
-            raise SnapshotFailed("the receiver did not accept the snapshot")
-
     async def _send(self, chunk: raft_pb2.SnapshotChunk) -> None:
         message = chunk.SerializeToString()
         self._call.send(message)
@@ -146,15 +121,14 @@ class OutgoingTransfer:
         except TimeoutError:
             raise SnapshotFailed(f"the receiver accepted no data for {SILENCE_S:g} s") from None
 
-    async def _read_ack(self, extra_s: float = 0.0) -> raft_pb2.SnapshotAck:
-        """Return the next acknowledgement, skipping keepalives. `extra_s` is added to the timeout `SILENCE_S`."""
-        timeout_s = SILENCE_S + extra_s
+    async def _read_ack(self) -> raft_pb2.SnapshotAck:
+        """Return the next acknowledgement, skipping keepalives."""
         while True:
             try:
-                async with time_limits.timeout(timeout_s):
+                async with time_limits.timeout(SILENCE_S):
                     message = await self._call.read()
             except TimeoutError:
-                raise SnapshotFailed(f"the receiver did not respond for {timeout_s:g} s") from None
+                raise SnapshotFailed(f"the receiver did not respond for {SILENCE_S:g} s") from None
             if message is None:
                 raise SnapshotFailed("the receiver ended the transfer")
             ack = raft_pb2.SnapshotAck.FromString(message)
@@ -189,7 +163,7 @@ async def sending_keepalives(call: Call) -> AsyncIterator[None]:
 
 async def receive(
     call: Call, header: raft_pb2.SnapshotChunk, data_dir: Path, state: Records
-) -> IncomingSnapshot | AssembledSnapshot | None:
+) -> AssembledSnapshot | None:
     """Receive a complete snapshot.
 
     Args:
@@ -198,35 +172,15 @@ async def receive(
         data_dir: this node's data directory.
         state: this node's current records, from which blocks are reused. They are not read after this function returns.
     Returns:
-        The received snapshot, whose `finish` method builds the new state. It is an `IncomingSnapshot` if the sender
-        is a legacy node, and an `AssembledSnapshot` otherwise. None if the call was interrupted.
+        The received snapshot, whose `finish` method builds the new state. None if the call was interrupted.
     Raises:
         SnapshotFailed: the transfer cannot continue.
         NodeFatal: the disk fails.
     """
     try:
-        if header.lists_blocks:
-            return await _receive_missing_blocks(call, header, data_dir, state)
-        return await _receive_all(call, header, data_dir)
+        return await _receive_missing_blocks(call, header, data_dir, state)
     except CallStatus:
         return None
-
-
-async def _receive_all(call: Call, header: raft_pb2.SnapshotChunk, data_dir: Path) -> IncomingSnapshot:
-    """Receive the whole file, because the sender runs raftkv's first release and cannot send selected blocks."""
-    meta = codec.meta_from_wire(header.meta)
-    snapshot = await to_thread_uncancellable(
-        IncomingSnapshot.open, data_dir, header.snapshot_id, meta, header.total_bytes
-    )
-    try:
-        acknowledge(call, raft_pb2.SnapshotAck(offset=snapshot.offset))
-        while snapshot.offset < header.total_bytes:
-            chunk = await _next_chunk(call)
-            await to_thread_uncancellable(snapshot.write, chunk.offset, chunk.data, chunk.crc32c)
-            acknowledge(call, raft_pb2.SnapshotAck(offset=snapshot.offset))
-    finally:
-        await to_thread_uncancellable(snapshot.close)
-    return snapshot
 
 
 async def _receive_missing_blocks(

@@ -93,7 +93,7 @@ class ReceivedFile:
         return name
 
     def discard(self) -> None:
-        """Close the file and remove it, along with the files that subclasses keep beside it to resume the transfer."""
+        """Close the file and remove it, along with the files that lie beside it to resume the transfer."""
         self.release()
         for path in received_files(self._data_dir):
             if path.stem == self._part_path.stem:

@@ -22,7 +22,7 @@ import pytest
 from raftkv import AsyncClient
 from tests.support.callers import Callers
 from tests.support.commands import Terminal, run_raftkv, wait_gone
-from tests.support.released import Release
+from tests.support.released import Release, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [
@@ -96,6 +96,20 @@ def test_nodes_return_from_a_version_that_does_not_serve(terminal: Terminal, las
         assert "all nodes are running the previous version and serving requests" in error
         assert supervisor_of(terminal) == former
         assert_serves(terminal)
+
+
+def test_a_cluster_before_0_11_is_left_alone_and_upgraded_by_a_restart(terminal: Terminal, tmp_path_factory) -> None:
+    up_by(unpack_once("0.10.0", tmp_path_factory), terminal, "-n", "3")
+    assert_serves(terminal)
+    pids = terminal.pids()
+    error = terminal.run("cluster", "upgrade", code=1)
+    assert "a rolling upgrade needs nodes of raftkv 0.11.0 or later" in error
+    assert "raftkv cluster down" in error
+    assert terminal.pids() == pids
+    terminal.run("cluster", "down")
+    terminal.run("cluster", "up", "--detach")
+    assert terminal.run("get", "still", "--print-value-only") == "there\n"
+    assert "all nodes run raftkv" in terminal.run("cluster", "upgrade")
 
 
 def test_a_program_that_cannot_run_leaves_the_nodes_alone(terminal: Terminal) -> None:

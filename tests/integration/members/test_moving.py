@@ -18,7 +18,6 @@ import pytest
 from raftkv.client import AsyncClient, Compacted
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.faults.proxy import Proxy
-from raftkv.state.backups.restoring import BUMP_MIN
 from raftkv.state.commands import JUMP_SIZE
 from tests.support.backups import check_alike
 from tests.support.commands import ask_raftkv
@@ -111,26 +110,13 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
         await eventually(lambda: "take a new backup" in cluster.layout.log("n1").read_text(), "the advice in the log")
 
 
-def test_copies_start_without_an_absent_learner_and_say_that_numbers_may_repeat(tmp_path):
-    """The only voter starts from a copy while a learner is absent. It serves without the jump, and logs that.
-
-    A backup and a restore then raise the revision.
-    """
+def test_a_start_from_copies_raises_the_revision_although_a_learner_is_absent(tmp_path):
     with Nodes(tmp_path, 0) as nodes:
         endpoint = nodes.client["n1"]
         data = tmp_path / "n1"
-        backup = tmp_path / "backup"
         with nodes.running("n1") as client:
             revision = client.put("k", "v").revision
             assert ask_raftkv(endpoint, "member", "add", "n2", "--peer", nodes.spare)[0] == 0
         shutil.copytree(data.rename(tmp_path / "copy"), data)
-        # The node waits for the learner for a fixed number of ticks, which this flag shortens.
-        with nodes.running("n1", "--tick-ms=2") as client:
-            assert client.put("k", "w").revision == revision + 1
-            nodes.wait_logged("n1", "revision_not_raised")
-            assert ask_raftkv(endpoint, "snapshot", "save", backup)[0] == 0
-        shutil.rmtree(data)
-        alone = ("--initial-cluster", f"n1={nodes.peer['n1']}")
-        assert ask_raftkv(endpoint, "snapshot", "restore", backup, "--name", "n1", "--data-dir", data, *alone)[0] == 0
-        with nodes.running("n1", *alone) as client:
-            assert client.put("k", "x").revision > BUMP_MIN
+        with nodes.running("n1") as client:
+            assert client.put("k", "w").revision > revision + JUMP_SIZE

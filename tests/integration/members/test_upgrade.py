@@ -19,7 +19,9 @@ from raftkv import AsyncClient, Client
 from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError, UpgradeFailed, UpgradeStep
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.support.callers import Callers
-from tests.support.released import Release
+from tests.support.nodes import Nodes, http
+from tests.support.released import Release, unpack_once
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
 
@@ -106,6 +108,32 @@ def test_the_data_of_old_nodes_opens_in_new_ones(last_release: Release, tmp_path
         assert leased.lease != 0
         assert client.get("k/7") is None
         assert revision_of_deleted_put < last < client.put("next", "1").revision
+
+
+@pytest.mark.parametrize("version", ["0.10.0", pytest.param("0.1.0", marks=pytest.mark.full)])
+def test_nodes_before_0_11_are_refused_until_all_are_stopped_and_upgraded(version, tmp_path, tmp_path_factory):
+    """Both sides log how to upgrade. The old majority keeps serving, and its writes survive the upgrade."""
+    with Nodes(tmp_path, 3) as nodes:
+        nodes.command = unpack_once(version, tmp_path_factory).command
+        for name in nodes.names:
+            nodes.start(name)
+        with Client(nodes.endpoints, timeout=60) as client:
+            client.put("k", "before")
+        nodes.stop("n1")
+        nodes.command = NODE_COMMAND
+        nodes.start("n1")
+        for name in ("n1", "n2"):
+            until(lambda name=name: "upgrade every node to 0.11.0 first, or stop all nodes" in nodes.log(name))
+        with Client(nodes.endpoints[1:], timeout=60) as client:
+            client.put("k", "beside the refusal")
+        assert http(nodes.client["n1"], "/health")[0] == 503
+
+        for name in nodes.names:
+            nodes.stop(name)
+        for name in nodes.names:
+            nodes.start(name)
+        with Client(nodes.client["n1"], timeout=60) as client:
+            assert client.get("k").value == b"beside the refusal"
 
 
 async def test_an_upgrade_takes_followers_first_and_hands_over(last_release: Release) -> None:

@@ -239,9 +239,7 @@ def test_a_scraper_that_accepts_only_openmetrics_gets_it(node):
     assert lines[-1] == "# EOF"
 
 
-def test_the_number_of_keys_is_right_for_data_of_a_release_that_did_not_track_it_and_after_a_restore(
-    tmp_path, release_0_2
-):
+def test_the_number_of_keys_is_counted_in_data_that_lacks_it_and_after_a_restore(tmp_path, release_0_2):
     def run(command, key):
         """Start the node with that version's command, and add one key."""
         nodes.command = command

@@ -155,3 +155,12 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
     async with AsyncLocalCluster(directory=layout.directory) as cluster, connect(cluster.endpoints[0]) as channel:
         assert await Login(channel, token).outcome("Range", key=b"app/k") == BAD_TOKEN
         await check_restricted(cluster.endpoints[0], (await Login(channel).log_in("app")).token)
+
+
+async def test_the_first_role_is_added_while_a_member_is_down() -> None:
+    """n1 has restarted since n3 went down, so it has never heard which version n3 runs."""
+    async with AsyncLocalCluster(3) as cluster:
+        await cluster.kill("n3")
+        await cluster.restart("n1")
+        async with connect(cluster.endpoint("n1")) as channel:
+            assert await Login(channel).outcome("RoleAdd", name="r") == OK

@@ -102,7 +102,6 @@ class OperatedNode(SimNode):
             address=str(self.id),
             redial_ticks=self._redial_ticks + self.options.raft_ticks_per_tick,
             rejoins=self.rejoins,
-            cloned_election_wait_ticks=4 * self._redial_ticks,
         )
         self.comparison = CorruptionCheck(
             _ComparisonHost(self), lambda: self.world.now_ticks * _COMPARISON_TICK_S, self._random.getrandbits(32)
@@ -192,9 +191,6 @@ class OperatedNode(SimNode):
 
     def report_lost_writes(self, former_member: NodeId) -> None:
         self.world.counts["lost writes of a former member"] += 1
-
-    def report_revision_not_raised(self) -> None:
-        self.world.record_revision_not_raised(self)
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         self.world.check_start_over(self, cause, has_data=has_data, greeting=cluster[1] if cluster else None)

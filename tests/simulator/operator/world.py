@@ -74,7 +74,6 @@ class OperatedCluster:
         self._leaders: dict[tuple[int, Term], tuple[NodeId, int]] = {}
         self._cloned_elections: Counter[int] = Counter()
         self._in_place: set[int] = set()  # the lineages in which a directory was rolled back under its id
-        self._not_raised: set[int] = set()  # the lineages that started from copies without the jump, and said so
         self._corrupt_directories: set[DirectoryId] = set()  # lost already, although their nodes take some time to stop
         self._revisions: set[tuple[int, int]] = set()  # (lineage, revision) of the acknowledged writes
 
@@ -118,14 +117,6 @@ class OperatedCluster:
                 self.witnessed.add((leader.id, leader.raft.term, node.directory.id))
             else:  # a second copy may have what the first one lacked
                 self.witnessed.discard((leader.id, leader.raft.term, node.directory.id))
-
-    def record_revision_not_raised(self, leader: OperatedNode) -> None:
-        """Note that a leader has warned of repeated revisions. All nodes run this version, so a learner is away."""
-        conf = leader.raft.conf
-        if set(conf.members()) == set(conf.voters):
-            raise InvariantViolation("H6", f"node {leader.id} does not raise the revision, although all members voted")
-        self.counts["revision not raised"] += 1
-        self._not_raised.add(leader.lineage)
 
     def _repeats_nothing(self, lineage: int) -> bool:
         """Return whether terms and revisions must be unique in a lineage. Copies may be used once."""
@@ -291,11 +282,7 @@ class OperatedCluster:
         if outcome is not Outcome.OK or answer is None:
             return
         lineage = self.acknowledged[operation.key] = self.nodes[operation.node].lineage
-        if (
-            (lineage, answer.revision) in self._revisions
-            and self._repeats_nothing(lineage)
-            and lineage not in self._not_raised
-        ):
+        if (lineage, answer.revision) in self._revisions and self._repeats_nothing(lineage):
             raise InvariantViolation("H6", f"revision {answer.revision} is given out twice")
         self._revisions.add((lineage, answer.revision))
 

@@ -28,7 +28,7 @@ from raftkv.storage import set_aside
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.snapshots.assembly import AssembledSnapshot
-from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.state_store import StateStore
 from tests.soak.crashes import recorder
 
@@ -118,7 +118,6 @@ class StorageDriver:
         self.model = MemoryStore()
         self.states = {digest(self.model)}
         self.snapshot: SnapshotFile | None = None  # the leader's
-        self.in_blocks = False
         self.is_running = False
 
     @property
@@ -255,31 +254,25 @@ class StorageDriver:
         with self.writing(compacted=(last.index, last.term), entries=held.entries[count:]):
             asyncio.run(compaction._compact())
 
-    def expect_snapshot(self, scratch: Path, *, in_blocks: bool) -> None:
-        """Make the snapshot of a leader that is ahead in a later term. The first release sends no single blocks."""
+    def expect_snapshot(self, scratch: Path) -> None:
+        """Make the snapshot of a leader that is ahead in a later term."""
         term, applied = self.held.hard_state.term + 1, StateMachine(self.model).applied_index
         count = self.held.hard_state.commit - applied + self.rng.randint(1, 3)
         self.apply_to_model(self.new_entries(applied + 1, term, count))
         meta = SnapshotMeta(applied + count, term, ConfState((1, 2, 3)))
-        self.snapshot, self.in_blocks = SnapshotSpool(scratch / "leader").create(self.model, meta), in_blocks
+        self.snapshot = SnapshotSpool(scratch / "leader").create(self.model, meta)
 
-    def _receive(self, file: SnapshotFile) -> IncomingSnapshot | AssembledSnapshot:
+    def _receive(self, file: SnapshotFile) -> AssembledSnapshot:
         """Begin or resume the transfer, and complete it."""
         announced = self.config.data_dir, file.snapshot_id, file.meta, file.size
-        if self.in_blocks:
-            assembled = AssembledSnapshot.open(*announced, file.blocks(), self.storage.state)
-            while assembled.has_more_wants:
-                for want in assembled.next_wants():
-                    recipe, data = [], file.read(want.offset, want.length).data
-                    if want.pieces:
-                        recipe, data = file.recipe(want.offset, want.length, want.pieces.digests)
-                    assembled.add(want.offset, data, crc32c(data), recipe)
-            return assembled
-        for stop in (file.size // 2, file.size):  # with an interruption
-            with closing(IncomingSnapshot.open(*announced)) as incoming:
-                if incoming.offset < stop:
-                    incoming.write(*astuple(file.read(incoming.offset, stop - incoming.offset)))
-        return incoming
+        assembled = AssembledSnapshot.open(*announced, file.blocks(), self.storage.state)
+        while assembled.has_more_wants:
+            for want in assembled.next_wants():
+                recipe, data = [], file.read(want.offset, want.length).data
+                if want.pieces:
+                    recipe, data = file.recipe(want.offset, want.length, want.pieces.digests)
+                assembled.add(want.offset, data, crc32c(data), recipe)
+        return assembled
 
     def install(self) -> None:
         assert self.snapshot

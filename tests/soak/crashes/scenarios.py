@@ -78,7 +78,7 @@ def first_start(node: StorageDriver, _: Path) -> Action:
 def joining(node: StorageDriver, scratch: Path) -> Action:
     node.settings["initial_cluster_state"] = "existing"
     node.note(options=(JOINING,))
-    node.expect_snapshot(scratch, in_blocks=False)
+    node.expect_snapshot(scratch)
 
     def act(node: StorageDriver) -> None:
         node.start()
@@ -182,7 +182,7 @@ def taking_a_snapshot(node: StorageDriver, _: Path) -> Action:
 
 def installing_a_snapshot(node: StorageDriver, scratch: Path) -> Action:
     _with_data(node)
-    node.expect_snapshot(scratch, in_blocks=True)
+    node.expect_snapshot(scratch)
 
     def act(node: StorageDriver) -> None:
         node.start()

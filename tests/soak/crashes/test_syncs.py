@@ -35,7 +35,7 @@ NEEDED = {
         "storage/identity_file.py _write sync_directory",
         "storage/watermark.py create sync_descriptor",
     ),
-    "joining": ("storage/log/store.py use_format_for batch", "storage/snapshots/files.py _sync sync_descriptor"),
+    "joining": ("storage/log/store.py use_format_for batch",),
     "starting_anew": (
         "storage/data_dir.py remove_node sync_directory",
         "storage/leveldb/folders.py remove_database sync_directory",
@@ -79,7 +79,6 @@ NEEDED = {
     ),
 }
 _ONE_TORN_WRITE = "a start repairs only a torn last write, so no two writes of the log may be unsynced together"
-_RESUMING = "without it, an interrupted transfer starts again from an earlier offset"
 _BEFORE_THE_CUT = "the copy must be durable before the cut is; only damage, which the model lacks, makes it matter"
 # No scenario fails without these syncs, so each has the reason to keep it.
 REASONS = {
@@ -110,8 +109,6 @@ REASONS = {
     "storage/restoring_in_place.py _move sync_directory": "the moves must be durable before the marker goes",
     "storage/restoring_in_place.py _move sync_directory 2": "a file system may need both directories synced",
     "storage/set_aside.py set_aside sync_directory 2": "a file system may need both directories of a rename synced",
-    "storage/snapshots/files.py write _sync": _RESUMING,
-    "storage/snapshots/files.py close _sync": _RESUMING,
     "storage/uncut_state.py save sync_descriptor": _BEFORE_THE_CUT,
     "storage/uncut_state.py save sync_directory": _BEFORE_THE_CUT,
     "storage/uncut_state.py save sync_directory 2": _BEFORE_THE_CUT,

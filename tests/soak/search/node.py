@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from raftkv.raft import transfer
@@ -106,8 +105,6 @@ class Dice:
 class SearchedNode:
     """Implements `AdmissionHost`. Its state machine is the sequence of the applied entries."""
 
-    machine: Any = SimpleNamespace(has_had_restrictions=False, has_had_rollback=False)
-
     def __init__(self, node_id: NodeId, setup: Setup) -> None:
         self.id, self.setup = node_id, setup
         self.output: list[Envelope | Fact] = []
@@ -129,7 +126,7 @@ class SearchedNode:
         self.writes: list[Write] = []
         self.unapplied: Entries = ()
         self.raft = Raft(self.id, setup.config, disk, len(self.state), Dice(self.process), self.directory)  # type: ignore[arg-type]
-        self.raft.cloned_election_context = bytes
+        self.raft.cloned_election_context = b""
         self.admission_check: AdmissionCheck | None = None
         if setup.has_admission_checks:
             lineage = lineage_at_start(disk.lineage, disk, state_hash=0)
@@ -440,8 +437,6 @@ class SearchedNode:
     def greet_again(self) -> None: ...
 
     def close(self, caller: PeerCaller) -> None: ...
-
-    def report_revision_not_raised(self) -> None: ...
 
     def report_lost_writes(self, former_member: NodeId) -> None:
         raise AssertionError(f"{former_member} has writes that the cluster lacks")

@@ -26,7 +26,6 @@ from raftkv.raft.core import Raft
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Append, PreVoteReply, VoteReply
 from raftkv.raft.types import (
-    UNKNOWN_DIRECTORY,
     ConfChange,
     ConfChangeKind,
     ConfState,
@@ -426,22 +425,18 @@ class TestClonedElection:
         assert cluster[3].raft.term >= term + 1000
 
     def test_nothing_is_proposed_before_the_change_that_carries_the_context(self) -> None:
-        """The leader's first change records the copies, and carries a command of the server, which
-        may not be ready (None).
-        """
+        """The leader's first change records the copies, and carries a command of the server."""
         cluster = recorded()
         for node in cluster:
             node.put_back(node.copy_disk())
-            node.raft.cloned_election_context = lambda: None
+            node.raft.cloned_election_context = b"jump"
         raft = cluster.wait_leader().raft
-        cluster.tick(5)
         assert not raft.accepts_proposals()
         with pytest.raises(ConfChangePending):
             raft.propose_conf_change(ConfChange(((ConfChangeKind.ADD_LEARNER, 9),)))
-        last = raft.log.last
-        raft.cloned_election_context = lambda: b"jump"
+        first = raft.term_start_index + 1
         cluster.tick(5)
-        assert ConfChange.decode(raft.log.slice(last + 1, last + 2, bytes_max=1 << 20)[0].data).context == b"jump"
+        assert ConfChange.decode(raft.log.slice(first, first + 1, bytes_max=1 << 20)[0].data).context == b"jump"
         assert raft.accepts_proposals()
 
     def test_a_store_that_it_replaced_has_no_vote_when_it_is_back(self) -> None:
@@ -517,17 +512,6 @@ class TestAdoption:
         cluster[3].restart()
         cluster.tick(5)
         assert directories(cluster[1]) == {node.id: node.directory.id for node in cluster}
-
-    @pytest.mark.parametrize("older", [(3,), (1, 2, 3)], ids=["one", "all"])
-    def test_not_while_one_does_not_say(self, older: tuple[int, ...]) -> None:
-        """The nodes `older` run a version that names no directory, so nothing is recorded although all nodes answer."""
-        cluster = Cluster(3, directories=True)
-        for node in older:
-            cluster[node].directory = UNKNOWN_DIRECTORY
-            cluster[node].restart()
-        cluster.elect(1)
-        cluster.tick(30)
-        assert not directories(cluster[1])
 
     def test_a_candidate_respects_a_record_that_may_be_committed(self) -> None:
         """Node 3 has the first record in its log, but not as committed.

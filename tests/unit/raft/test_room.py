@@ -25,7 +25,7 @@ import pytest
 
 from raftkv.raft.errors import InvalidConfChange, InvalidTransferee
 from raftkv.raft.log import entry_bytes
-from raftkv.raft.messages import Heartbeat, HeartbeatReply, TimeoutNow
+from raftkv.raft.messages import TimeoutNow
 from raftkv.raft.room import ABSENCE_FACTOR, SMALL_BACKLOG_BYTES, Capacity, Space
 from raftkv.raft.types import ConfChange, ConfChangeKind, Role
 from tests.unit.raft.harness import FAST, Cluster, recorded
@@ -59,20 +59,6 @@ def lacking(cluster):
 
 def waiting(cluster):
     return {node.id for node in cluster if node.up and node.raft.room.is_waiting}
-
-
-def make_old(cluster, old):
-    """Make the node `old` behave like version 0.5.0, whose heartbeats and replies say nothing about space."""
-
-    def strip(envelope):
-        message = envelope.message
-        if old in (envelope.sender, envelope.to) and isinstance(message, HeartbeatReply):
-            envelope.message = HeartbeatReply(message.term, message.token, message.wants_commit_notice)
-        elif old in (envelope.sender, envelope.to) and isinstance(message, Heartbeat):
-            envelope.message = Heartbeat(message.term, message.commit, message.token)
-        return False
-
-    cluster.drop = strip
 
 
 @pytest.mark.parametrize("compacts", [False, True])
@@ -284,39 +270,10 @@ def test_a_snapshot_is_left_to_a_voter_with_room_for_it(three_nodes, space, lead
     assert three_nodes.leader().id == leader
 
 
-def test_under_an_older_leader_a_short_follower_stops_writes_as_before(three_nodes):
-    """An older leader leaves nobody out. After an election timeout without a verdict, the full follower is lacking."""
-    make_old(three_nodes, 1)
-    fill(three_nodes, 3)
-    assert write(three_nodes, "a") == {1, 2, 3}
-    assert lacking(three_nodes) == set()
-    three_nodes.tick(ELECTION)
-    assert lacking(three_nodes) == {3}
-    assert three_nodes[3].raft.room.is_enough is False
-
-
-def test_an_older_follower_counts_as_having_room(three_nodes):
-    make_old(three_nodes, 2)
-    fill(three_nodes, 3)
-    assert write(three_nodes, "a") == {1, 2}
-    assert lacking(three_nodes) == set()
-
-
 def test_nobody_waits_for_a_voter_that_has_long_been_away(three_nodes):
     three_nodes[2].crash()
     three_nodes.tick((ABSENCE_FACTOR + 1) * ELECTION)
     fill(three_nodes, 3)
-    assert lacking(three_nodes) == {1, 3}
-
-
-def test_the_wait_ends_if_an_older_node_goes_on_writing(three_nodes):
-    """An older node does not hold writes back. The wait ends once the log has grown by `SMALL_BACKLOG_BYTES`."""
-    fill(three_nodes, 3)
-    three_nodes[2].crash()
-    three_nodes.tick(3 * ELECTION)
-    for _ in range(8):
-        assert waiting(three_nodes) == {1, 3}
-        write(three_nodes, "a" * (SMALL_BACKLOG_BYTES // 8))
     assert lacking(three_nodes) == {1, 3}
 
 
@@ -367,7 +324,7 @@ def test_it_is_brought_up_to_date_once_that_would_free_its_disk(three_nodes, bac
 
 
 def test_nobody_is_told_to_wait_during_an_alarm(three_nodes):
-    """Version 0.6.0 takes the verdict "waiting" to mean that there is room, and would end its alarm."""
+    """The alarm refuses writes, so the verdict stays "lacking" although the crashed node may soon return."""
     fill(three_nodes, 3)
     three_nodes[2].raft.room.has_alarm = True
     write(three_nodes, "alarm")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from types import SimpleNamespace
 
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
@@ -34,7 +33,6 @@ class RecordingAdmissionHost:
     """Stands for the node around the check. Every method does nothing, and adds its name to `calls`."""
 
     def __init__(self) -> None:
-        self.machine = SimpleNamespace(has_had_restrictions=False, has_had_rollback=False)
         self.calls = []
 
     def __getattr__(self, name):
@@ -60,7 +58,7 @@ def node(lineage: Lineage = OURS, conf: ConfState = FORMED, index: int = 10, rej
     )
 
 
-def hello(directory: int = 20, lineage: Lineage | None = OURS, **fields) -> Greeting:
+def hello(directory: int = 20, lineage: Lineage = OURS, **fields) -> Greeting:
     """Return the greeting of a peer that agrees with a default `node()`, and has its store 10 on record."""
     usual = Greeting(
         cluster_id=5, level=FEATURE_LEVEL, directory=DirectoryIdentity(directory), term=1, last=10, lineage=lineage

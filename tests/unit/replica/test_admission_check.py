@@ -37,7 +37,7 @@ stream may be handled, and `check.refused_by` reports that a peer has refused th
 from __future__ import annotations
 
 import random
-from dataclasses import fields, replace
+from dataclasses import replace
 
 import pytest
 
@@ -62,7 +62,6 @@ from raftkv.replica.admission.evidence import Evidence, mark_of
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
 from raftkv.replica.admission.lineage import LEGACY, Lineage, lineage_at_start
 from raftkv.replica.corruption_view import RaftView
-from raftkv.replica.levels import RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
 from raftkv.sim.disk import SimLog
 from raftkv.state.commands import JUMP_CONTEXT
 from raftkv.state.store import StateDamaged
@@ -79,51 +78,18 @@ from tests.unit.replica.admission_checks import (
 )
 
 
-@pytest.mark.parametrize(
-    ("feature", "level"), [("has_had_restrictions", RESTRICTIONS_LEVEL), ("has_had_rollback", ROLLBACK_LEVEL)]
-)
-def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: str, level: int) -> None:
-    """A peer below a feature's level is admitted until the cluster has used that feature.
-
-    A version's *feature level* is a number that says which kinds of log entries it understands.
-    """
-    check, _, host = node(LEGACY)
-    older = hello(lineage=None, level=level - 1)
-    assert isinstance(check.admit(2, older), PeerCaller)
-    setattr(host.machine, feature, True)
-    assert "start the node with the same version" in check.admit(2, older).reason
-    assert isinstance(check.admit(2, replace(older, level=level)), PeerCaller)
+def test_a_peer_that_is_too_old_is_refused_with_the_way_to_upgrade() -> None:
+    check, _, _ = node()
+    assert "upgrade every node to 0.11.0 first, or stop all nodes" in check.admit(2, hello(is_too_old=True)).reason
+    assert check.check_call(2, hello(is_too_old=True), is_snapshot=True) is not None
 
 
-def test_the_first_version_is_refused_once_stores_are_on_record() -> None:
-    """The first version greets with nothing but the cluster ID, and cannot take part in recording directories."""
-    first = Greeting(cluster_id=5)
-    without_records, _, _ = node(LEGACY, ConfState((1, 2, 3)))
-    assert isinstance(without_records.admit(2, first), PeerCaller)
-    with_records, _, _ = node(LEGACY)
-    assert "registers data directories" in with_records.admit(2, first).reason
-
-
-@pytest.mark.parametrize(("directory", "yours", "is_admitted"), [(20, 99, True), (21, 10, True), (21, 99, False)])
-def test_an_older_version_is_foreign_only_if_no_record_ties_it_to_this_node(directory, yours, is_admitted) -> None:
-    """A peer that names no lineage is admitted if its directory is on record here (20), or it has ours on record (10).
-
-    The feature level 3 stands for an older version that already records directories.
-    """
-    answer = node()[0].admit(2, hello(directory, None, level=3, yours=Promise(yours)))
-    assert isinstance(answer, PeerCaller) == is_admitted
-
-
-@pytest.mark.parametrize(("last", "is_admitted"), [(0, True), (1, False), (4, False), (5, True)])
-def test_an_older_version_is_foreign_if_its_log_ends_before_this_history_began(last, is_admitted) -> None:
-    """This lineage was restored at index 5 (`base`), so each of its logs is empty or reaches that far.
-
-    The peer runs an older version (feature level 3) that names no lineage. Neither node has the other's directory on
-    record, so only the peer's `last` index decides.
-    """
-    check, _, _ = node(replace(OURS, base=5))
-    answer = check.admit(2, hello(21, None, level=3, yours=Promise(), last=last, applied=last))
-    assert isinstance(answer, PeerCaller) == is_admitted
+def test_a_restored_node_forms_no_cluster_beside_the_data_of_a_peer_that_is_too_old() -> None:
+    """The peer's stream is refused, but its greeting still shows that another lineage has data."""
+    check, raft, _ = node(Lineage(origin=43, base=10), FORMING)
+    assert isinstance(check.admit(2, hello(is_too_old=True, yours=Promise(99))), GreetingRefusal)
+    assert check.standing == standing.BESIDE_OTHER_DATA
+    assert raft.is_barred
 
 
 def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() -> None:
@@ -230,7 +196,7 @@ def test_only_a_peer_that_knows_more_can_say_that_a_node_was_removed() -> None:
     check, _, _ = node()
     assert isinstance(check.admit(4, hello(40, applied=11)), PeerCaller)
     assert check.admit(4, hello(40, applied=9)).verdict is GreetingVerdict.REMOVED
-    # A refusal without a greeting comes from an older version, which also says this if it merely lags behind.
+    # Only the verdict of a refusal counts, and not its text.
     check.refused_by(2, GreetingRefusal("node 1 is no member"))
     assert check.standing == standing.GOOD
 
@@ -348,7 +314,6 @@ def leading(levels: dict[int, int]):
         address="",
         redial_ticks=30,
         rejoins=False,
-        cloned_election_wait_ticks=50,
     )
     for peer, level in levels.items():
         check.admit(peer, hello(cluster[peer].directory.id, level=level, last=raft.log.last, yours=Promise()))
@@ -576,31 +541,9 @@ def test_what_a_node_knows_of_its_peers() -> None:
     assert [check.has_started(member) for member in (2, 4, 5)] == [True, True, False]
 
 
-@pytest.mark.parametrize(
-    ("levels", "has_had_rollback", "waited", "context"),
-    [
-        ({2: ROLLBACK_LEVEL, 3: ROLLBACK_LEVEL}, False, 0, JUMP_CONTEXT),
-        ({2: ROLLBACK_LEVEL}, True, 0, JUMP_CONTEXT),
-        ({2: ROLLBACK_LEVEL}, False, 49, None),
-        ({2: ROLLBACK_LEVEL}, False, 50, b""),
-        ({2: ROLLBACK_LEVEL, 3: ROLLBACK_LEVEL - 1}, False, 0, b""),
-    ],
-    ids=["all understand", "all must understand", "one may be starting", "one stays away", "one is too old"],
-)
-def test_the_revision_jumps_after_a_cloned_election_if_all_members_understand_it(
-    levels, has_had_rollback, waited, context
-):
-    """The leader of a cluster that starts from copied data directories decides whether to raise the revision.
-
-    `levels` are the feature levels of the peers that have greeted, and `waited` is the ticks since the election, of at
-    most 50. The result is the command for the jump, None to keep waiting, or b"" to go on with a warning and no jump.
-    """
-    _, raft, host = leading(levels)
-    host.machine.has_had_rollback = has_had_rollback
-    raft.leader_since = 700
-    raft.now = 700 + waited
-    assert raft.cloned_election_context() == context
-    assert ("report_revision_not_raised" in host.calls) == (context == b"")
+def test_the_revision_jumps_after_a_cloned_election_even_if_no_peer_has_greeted() -> None:
+    _, raft, _ = node()
+    assert raft.cloned_election_context == JUMP_CONTEXT
 
 
 def unbound_hello(directory: int = 21, origin: int = 0) -> Greeting:
@@ -658,7 +601,7 @@ def test_the_term_starts_of_a_snapshot_are_kept_once_it_is_accepted_and_as_far_a
         TermStart(log_index=21, term=3, checksum=1, previous_term=2),
     )
     host.save_term_starts = saved.append
-    # An older version sends no term starts with its snapshot, so nothing is saved.
+    # No greeting has brought term starts yet, so nothing is saved.
     check.on_event(RaftEvent("snapshot_accepted", term=1, leader=2, peer=2))
     # `check_call` checks the greeting that precedes a snapshot, and has no objection to it.
     refusal = check.check_call(2, hello(term=3, term_starts=starts), is_snapshot=True)
@@ -749,11 +692,6 @@ def test_a_member_counts_as_active_for_one_election_timeout() -> None:
     assert list(view.active_members()) == [1, 2, 3]
     cluster.tick()
     assert list(view.active_members()) == [1, 2]
-
-
-def test_what_a_greeting_leaves_out_is_empty_as_from_an_older_version() -> None:
-    values = [getattr(Greeting(), field.name) for field in fields(Greeting)]
-    assert not any(any(value) if isinstance(value, tuple) else value for value in values)
 
 
 def test_an_invitation_goes_to_a_rivals_store_until_the_member_is_back() -> None:
@@ -848,10 +786,6 @@ def test_of_two_histories_that_nothing_tells_apart_neither_gives_way() -> None:
     later, _, _ = node(OURS)
     later.admit(2, rival)
     assert later.lineage.is_superseded
-
-
-def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
-    assert (RESTRICTIONS_LEVEL, ROLLBACK_LEVEL) == (3, 4)
 
 
 @pytest.mark.parametrize(("is_latecomer", "origin"), [(True, 0), (False, 43)])

@@ -51,8 +51,6 @@ SOUND = ScrubReport(7, b"sound")
 OTHER = ScrubReport(7, b"other")
 DAMAGED = ScrubReport(7, is_unsound=True)
 UNCHECKED = ScrubReport(is_due=True, is_running=True)
-# A member of an older version does not scrub, and sends no report.
-OLD = None
 
 
 def judged(hashes, voters=VOTERS, voters_on_record=None, reports=None):
@@ -92,17 +90,10 @@ def test_without_a_majority_of_all_voters_nobody_is_accused():
         # No two digests agree. Only a scrub that is still running may yet decide.
         ((8, 8, 8), (SOUND, OTHER, ScrubReport(7, b"third")), set(), True),
         ((8, 8, 8), (SOUND, OTHER, UNCHECKED), set(), False),
-        ((8, 8, 8), (SOUND, OTHER, OLD), set(), True),
-        ((8, 8, 8), (OLD, SOUND, DAMAGED), set(), False),
         # Node 3 has another hash, but the two others are damaged, are unchecked, or differ in their digests.
         ((8, 8, 5), (DAMAGED, DAMAGED, SOUND), set(), True),
         ((8, 8, 5), (UNCHECKED, UNCHECKED, SOUND), set(), False),
         ((8, 8, 5), (SOUND, OTHER, SOUND), set(), True),
-        # A majority that depends on an older version is enough only against another member of an older version.
-        ((8, 8, 5), (SOUND, SOUND, OLD), {3}, False),
-        ((8, 8, 5), (SOUND, OLD, UNCHECKED), set(), False),
-        ((8, 8, 5), (OLD, OLD, SOUND), set(), False),
-        ((8, 8, 5), (OLD, OLD, OLD), {3}, False),
     ],
 )
 def test_only_voters_that_have_passed_their_own_check_and_agree_make_a_majority(hashes, reports, wrong, lacks_majority):
@@ -172,7 +163,7 @@ def test_memory_is_bounded_and_knows_nothing_of_indexes_it_has_not_seen():
 @pytest.mark.parametrize(
     "message",
     [
-        StateHashRequest(1, 2, 3, 4, True, True),
+        StateHashRequest(1, 2, 3, 4, True),
         StateHashReply(1, 2, 3, (1 << 64) - 1),
         StateHashVerdict(1, 2, (1 << 64) - 1, 4, 5, Sentence.WAIT),
         StateHashReply(1, 2, 3, 4, ScrubReport(5, b"6", True, False, True, True, 7)),
@@ -333,15 +324,6 @@ def test_a_verdict_about_a_state_that_was_replaced_since_is_ignored(fake_nodes):
     node.machine = replaced
     node.check.receive(1, verdict)
     assert node.log == [("differ", 0)]
-
-
-def test_the_verdict_of_an_older_leader_stops_a_node_but_does_not_cost_it_its_data(fake_nodes):
-    """A verdict without a round number comes from a version that does not scrub, whose majority may be corrupt."""
-    node = fake_nodes[2]
-    node.check.receive(1, StateHashVerdict(1, 0, hash=12345))
-    assert node.log == [("wait", 0)]
-    assert node.machine.soundness.is_diverged is True
-    assert node.check.scrub.report().is_unsound is False
 
 
 @pytest.mark.parametrize("later", [Sentence.SUSPECT, Sentence.CLEARED])

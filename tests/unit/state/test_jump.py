@@ -40,7 +40,6 @@ def test_keys_stay_and_their_history_is_compacted(kv: Driver) -> None:
     jump(kv)
     for machine in (kv.machine, StateMachine(kv.store)):
         assert machine.revision == machine.compact_revision == 2 + JUMP_SIZE
-        assert machine.has_had_rollback
     assert kv.values() == {b"k": b"1"}
     assert kv.apply(PutRequest(key=b"k2", value=b"2"))[0].header.revision == 3 + JUMP_SIZE
 

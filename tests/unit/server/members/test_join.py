@@ -18,7 +18,6 @@ import pytest
 from raftkv._pb.cluster_pb2 import MemberAddRequest, MemberListRequest
 from raftkv.rpc.call import CallStatus
 from raftkv.server.members.join import (
-    ADD_PATH,
     MEMBERS_PATH,
     JoinRefused,
     call_node,
@@ -64,17 +63,6 @@ async def test_a_member_that_lags_does_not_turn_a_new_one_away(three: list[Serve
 async def test_a_node_that_was_not_added_is_turned_away(three: list[Served]) -> None:
     with pytest.raises(JoinRefused, match="the cluster has no member n4"):
         await join(added(three[0]), three[0].node.environment)
-
-
-async def test_an_older_version_leaves_adding_to_the_operator(three: list[Served]) -> None:
-    """The peer port of an older version only lists the members, so n4 can join only after `member add`."""
-    old = three[0]
-    config = added(three[0], rejoin=True)
-    del old.parts.peer_server._handlers[ADD_PATH]
-    with pytest.raises(JoinRefused, match=f"run `raftkv member add n4 --peer {OWN_ADDRESS}`, then start"):
-        await join(config, old.node.environment)
-    node_id = await add(old)
-    assert (await join(config, old.node.environment)).node_id == node_id
 
 
 async def test_a_founder_gives_up_its_id_only_for_its_own_cluster(three: list[Served]) -> None:

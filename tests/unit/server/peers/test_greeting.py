@@ -9,7 +9,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from raftkv.raft.types import UNKNOWN_DIRECTORY, DirectoryIdentity, Promise
+from raftkv.raft.types import DirectoryIdentity
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
 from raftkv.replica.admission.lineage import Lineage
 from raftkv.rpc.call import CallStatus
@@ -21,15 +21,6 @@ from tests.unit.server.peers.greetings import FULL
     "greeting",
     [
         FULL,
-        Greeting(
-            cluster_id=1,
-            level=3,
-            directory=DirectoryIdentity(7),
-            term=3,
-            last=12,
-            yours=Promise(9, last=4),
-            address="n1:2380",
-        ),
         Greeting(
             cluster_id=1, level=4, directory=DirectoryIdentity(7), blank=True, lineage=Lineage(is_superseded=True)
         ),
@@ -45,18 +36,18 @@ def test_a_refusal_arrives_as_it_was_meant(verdict: GreetingVerdict) -> None:
     assert from_status(to_status(refusal)) == refusal
 
 
-def test_the_refusal_of_an_older_version_has_only_its_reason() -> None:
+def test_a_refusal_without_a_greeting_has_only_its_reason() -> None:
     assert from_status(CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "no")) == GreetingRefusal("no")
 
 
-def test_a_node_without_a_level_understands_the_record_of_stores() -> None:
-    """A version that sends its store but no level has level 1, the level that introduced stores."""
-    assert from_headers({"raftkv-cluster": "1", "raftkv-store": "1"}).level == 1
+@pytest.mark.parametrize("version", ["0.10.0", "0.9.0", "0.1.0", "", "unknown"])
+def test_a_release_before_0_11_is_too_old(version: str) -> None:
+    assert from_headers({**dict(to_headers(FULL)), "raftkv-version": version}).is_too_old
 
 
-def test_an_older_node_says_nothing() -> None:
-    greeting = from_headers({"raftkv-cluster": "1", "raftkv-from": "2"})
-    assert (greeting.directory, greeting.lineage, greeting.level) == (UNKNOWN_DIRECTORY, None, 0)
+@pytest.mark.parametrize("version", ["0.11.0", "0.12.0.dev1", "0.100.0", "1.0.0"])
+def test_a_release_from_0_11_on_is_not_too_old(version: str) -> None:
+    assert not from_headers({**dict(to_headers(FULL)), "raftkv-version": version}).is_too_old
 
 
 @pytest.mark.parametrize("name", ["cluster", "store", "log", "yours", "level", "history", "entries", "standing"])

@@ -20,7 +20,6 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, AlarmRequest, LostWrites
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.cli.admin.lost_writes import _script
-from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.recovery import lost_writes
 from raftkv.server.recovery.preserved import compare, save_loss
 from raftkv.state.commands import CommandKind
@@ -97,7 +96,6 @@ def test_the_alarm_keeps_each_loss_until_it_is_cleared_and_is_not_raised_twice()
     # The alarm does not block writes.
     assert kv.apply(PutRequest(key=b"k", value=b"v"))[0].header.revision == 2
     assert listed() == ["/d/one", "/d/two"]
-    assert kv.machine.has_had_rollback
     # A loss that the operator has cleared stays cleared, even if its directory has moved.
     kv.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, all_types=True))
     report("/moved/one")
@@ -106,24 +104,17 @@ def test_the_alarm_keeps_each_loss_until_it_is_cleared_and_is_not_raised_twice()
     assert listed() == ["/d/three"]
 
 
-async def test_the_alarm_waits_until_every_member_understands_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node polls the cluster's feature level, and reports its loss only once that reaches ROLLBACK_LEVEL."""
+async def test_a_directory_counts_as_reported_only_after_its_alarm_is_committed(tmp_path: Path) -> None:
     mark(tmp_path, {"cause": "history", "committed": True})
     save_loss(set_aside(tmp_path)[0], LostWrites(exact=True))
-    levels = iter((0, ROLLBACK_LEVEL - 1, ROLLBACK_LEVEL))
 
     class FakeReportingNode:
         config = SimpleNamespace(name="n1", data_dir=tmp_path)
         node_id = 7
-        feature_level = property(lambda _: next(levels))
 
         async def propose(self, *_: object) -> None:
-            assert list(levels) == [], "the alarm was proposed before the last level was seen"
             assert len(unreported(tmp_path)) == 1
 
-    monkeypatch.setattr(lost_writes, "RETRY_S", 0)
     await asyncio.wait_for(lost_writes.report_lost_writes(FakeReportingNode()), 30)
     assert unreported(tmp_path) == []
 

@@ -27,7 +27,6 @@ from raftkv._pb import lease_pb2 as pb
 from raftkv._pb.maintenance_pb2 import CORRUPT, NOSPACE, AlarmRequest
 from raftkv._pb.state_pb2 import LeaseExpire
 from raftkv.server.errors import RequestTimeout
-from raftkv.server.node_api import NodeApi
 from raftkv.server.services import background_reads, streams
 from raftkv.server.services import lease as lease_service
 from raftkv.state.commands import CommandKind
@@ -135,16 +134,6 @@ async def test_a_lease_may_have_any_number_but_zero(served: Served) -> None:
         assert list(left.keys) == [b"%d" % lease]
         await served.lease.LeaseRevoke(pb.LeaseRevokeRequest(ID=lease))
         assert (await served.kv.Range(kv_pb2.RangeRequest(key=b"%d" % lease))).count == 0
-
-
-async def test_no_negative_id_while_a_node_may_refuse_it(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node of an older version, which keeps no record of stores, would refuse such a grant when it applies it."""
-    monkeypatch.setattr(NodeApi, "feature_level", 1)
-    error = await failure(served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=5, ID=-1)))
-    assert (error.code(), trailers(error)["raftkv-error"]) == (Code.FAILED_PRECONDITION, "WRONG_VERSION")
-    assert "upgrade all nodes" in (error.details() or "")
-    assert served.proposed == []
-    await served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=5, ID=1))
 
 
 @pytest.mark.parametrize("method", ["LeaseGrant", "LeaseRevoke"])

@@ -216,13 +216,13 @@ async def test_only_a_member_whose_store_is_lost_is_replaced(
     assert (ConfChangeKind.JOIN, n2) in changes(served)
 
 
-async def test_nodes_of_an_older_version_must_go_first(
+async def test_members_change_only_once_the_data_directories_are_registered(
     served: Served, n2: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A membership that records no data directories (`directories`) shows that an older version is still running."""
+    """The membership records no data directories (`directories`), as in data of log format 2."""
     monkeypatch.setattr(NodeApi, "conf", replace(served.node.conf, directories=()))
     error = await failure(served.cluster.MemberRemove(pb.MemberRemoveRequest(ID=n2)))
-    assert "a member runs an older version of raftkv: upgrade all nodes" in str(error.details())
+    assert "start all members before changing members" in str(error.details())
 
 
 async def test_a_follower_asks_the_leader_and_passes_its_answer_on(three: list[Served]) -> None:

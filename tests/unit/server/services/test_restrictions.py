@@ -29,8 +29,6 @@ from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.load.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
 from raftkv.server.load.token_buckets import TokenBuckets
-from raftkv.server.node_api import NodeApi
-from raftkv.server.services import restrictions
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.records import prefix_quotas
 from raftkv.state.results import PutDone
@@ -186,25 +184,6 @@ async def test_no_password_enters_the_log_and_http_clients_name_their_token(serv
     assert not any(b"secret" in payload for _, payload in served.proposed)
     for value in (app.token, f"Bearer {app.token}"):
         await served.kv.Put(PutRequest(key=b"app/k"), metadata=[("authorization", value)])
-
-
-async def test_the_first_restriction_waits_for_all_members(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first role or quota needs feature level 3 on all members, because older versions would ignore it."""
-    monkeypatch.setattr(restrictions, "GREETING_POLL_S", 0.0)
-    monkeypatch.setattr(NodeApi, "feature_level", 2)
-    caller = Login(served.channel)
-    assert "older version" in await caller.outcome("RoleAdd", name="r")
-    assert "older version" in await caller.outcome("QuotaSet", prefix=b"a", max_keys=1)
-    # Calls that change nothing are answered as usual.
-    for level in (2, 3):
-        monkeypatch.setattr(NodeApi, "feature_level", level)
-        assert await caller.outcome("AuthDisable") == OK
-        assert await caller.outcome("UserDelete", name="u") == "etcdserver: user name not found"
-    assert not served.proposed, "an older version may still return"
-    await caller("RoleAdd", name="r")
-    # Once restrictions exist, the level no longer matters. It is 0 after a restart while a member is down.
-    monkeypatch.setattr(NodeApi, "feature_level", 0)
-    await caller("RoleDelete", role="r")
 
 
 async def test_quotas(root: Login, app: Login, monkeypatch: pytest.MonkeyPatch) -> None:

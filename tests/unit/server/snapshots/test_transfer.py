@@ -1,8 +1,7 @@
-"""Snapshots between nodes over real connections. The tests also play nodes of the first release.
+"""Snapshots between nodes over real connections.
 
 The sender lists the blocks of its snapshot file, and the receiver asks only for those that it lacks. It keeps what has
-arrived in the folder "incoming", and finally builds a state. A node of the first release knows no lists: it gets the
-whole file in order, and acknowledges each chunk.
+arrived in the folder "incoming", and finally builds a state.
 
 A receiver needs twice the snapshot's size plus 64 MiB, which is half of the disk's reserve (RESERVE_BYTES). The
 *ballast* is a file that a node may delete to gain space.
@@ -23,11 +22,9 @@ from typing import Any, cast
 from unittest import mock
 
 import pytest
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.rpc.call import Call
 from raftkv.rpc.dialing import dial
 from raftkv.rpc.server import Server
 from raftkv.server.disk.budget import RESERVE_BYTES, RETRY_S, DiskBudget
@@ -38,7 +35,7 @@ from raftkv.server.snapshots.transfer import OutgoingTransfer
 from raftkv.server.snapshots.worker_process import WorkerProcess
 from raftkv.state.store import MemoryStore
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.snapshots.received_file import BuildStateFunction, ReceivedFile
 from raftkv.storage.state_store import StateStore
 from tests.support.waiting import eventually
@@ -46,22 +43,6 @@ from tests.support.waiting import eventually
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3)))
 HEADERS = (("raftkv-cluster", "1"), ("raftkv-from", "1"), ("raftkv-to", "2"))
 Content = dict[bytes, bytes]
-
-
-def first_release(name: str, last_field: int) -> Any:
-    """A message as the first release knows it: without the fields that came later."""
-    described = descriptor_pb2.FileDescriptorProto()
-    raft_pb2.DESCRIPTOR.CopyToProto(described)
-    message = next(each for each in described.message_type if each.name == name)
-    for field in [field for field in message.field if field.number > last_field]:
-        message.field.remove(field)
-    pool = descriptor_pool.DescriptorPool()
-    pool.Add(described)  # type: ignore[no-untyped-call]
-    return message_factory.GetMessageClass(pool.FindMessageTypeByName(f"raftkv.v1.{name}"))
-
-
-OldChunk = first_release("SnapshotChunk", 9)
-OldAck = first_release("SnapshotAck", 3)
 
 
 def content(seed: int = 1) -> Content:
@@ -156,75 +137,6 @@ async def test_a_node_that_has_most_of_it_gets_the_rest(tmp_path: Path, start_re
     file = spooled(tmp_path / "sender", content())
     receiver = await start_receiver(content() | {b"r%06d" % number: b"older" for number in range(0, 8000, 400)})
     assert await send(file, receiver.address) < 0.03 * file.size
-    assert receiver.received == [(1, 7, 120, content())]
-
-
-async def test_a_node_of_the_first_release_is_sent_all_in_order(tmp_path: Path) -> None:
-    """The test is the receiver, with the messages of that release."""
-    file = spooled(tmp_path / "sender", content())
-    taken: list[str] = []
-
-    async def snapshot(call: Call) -> None:
-        call.send_response_headers()
-        message = await call.read()
-        head = OldChunk.FromString(message)
-        assert head.total_bytes == file.size
-        incoming = IncomingSnapshot.open(tmp_path, head.snapshot_id, META, head.total_bytes)
-        call.send(OldAck(offset=incoming.offset).SerializeToString())
-        while incoming.offset < head.total_bytes:
-            message = await call.read()
-            assert message is not None
-            chunk = OldChunk.FromString(message)
-            incoming.write(chunk.offset, chunk.data, chunk.crc32c)
-            call.send(OldAck(offset=incoming.offset).SerializeToString())
-        taken.append(incoming.finish())
-        call.send(OldAck(offset=head.total_bytes, done=True).SerializeToString())
-        assert await call.read() is None
-
-    server = Server({SNAPSHOT_PATH: snapshot})
-    port = await server.bind("127.0.0.1:0")
-    await server.start()
-    await send(file, f"127.0.0.1:{port}")
-    await server.stop(5)
-    with closing(StateStore.open(tmp_path / taken[0], create=False)) as made:
-        assert dict(made.iterate(b"", None)) == content()
-
-
-async def test_a_node_of_the_first_release_can_send(
-    tmp_path: Path, start_receiver: Started, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The test is the sender. That release takes every acknowledgement for that of the last chunk, so the receiver must
-    not send signs of life."""
-    monkeypatch.setattr(transfer, "KEEPALIVE_INTERVAL_S", 0.001)
-    file = spooled(tmp_path / "sender", content())
-    receiver = await start_receiver(content())
-    connection = await dial(receiver.address, 5)
-    call = connection.open(SNAPSHOT_PATH, HEADERS)
-
-    async def ack() -> Any:
-        message = await call.read()
-        assert message is not None
-        read = OldAck.FromString(message)
-        assert not read.error
-        return read
-
-    head = OldChunk(term=7, snapshot_id=file.snapshot_id, total_bytes=file.size, digest=file.digest)
-    head.meta.index = META.index
-    head.meta.term = META.term
-    head.meta.conf.voters.extend(META.conf.voters)
-    async with asyncio.timeout(60):
-        call.send(head.SerializeToString())
-        offset = (await ack()).offset
-        assert offset == 0
-        while offset < file.size:
-            data = file.read(offset, 256 << 10)
-            last = offset + len(data.data) >= file.size
-            call.send(OldChunk(offset=offset, data=data.data, crc32c=data.crc32c, last=last).SerializeToString())
-            offset += len(data.data)
-            assert (await ack()).offset == offset
-        call.half_close()
-        assert (await ack()).done
-    connection.abort("the test is done")
     assert receiver.received == [(1, 7, 120, content())]
 
 
@@ -390,11 +302,7 @@ async def test_a_sender_that_comes_again_takes_the_place_of_its_old_connection(
     file = spooled(tmp_path / "sender", content())
     connection = await dial(receiver.address, 5)
     silent = connection.open(SNAPSHOT_PATH, HEADERS)
-    silent.send(
-        raft_pb2.SnapshotChunk(
-            snapshot_id=file.snapshot_id, total_bytes=file.size, lists_blocks=True
-        ).SerializeToString()
-    )
+    silent.send(raft_pb2.SnapshotChunk(snapshot_id=file.snapshot_id, total_bytes=file.size).SerializeToString())
     async with asyncio.timeout(30):
         # The receiver's first answer shows that it is serving the old connection, which then stays silent.
         await silent.read()

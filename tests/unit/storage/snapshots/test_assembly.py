@@ -34,6 +34,7 @@ from raftkv.storage.snapshots.blocks import Pieces, decode_block_list, list_bloc
 from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.snapshots.format import Records
 from raftkv.storage.state_store import StateStore
+from tests.unit.storage.snapshots.transfers import transfer
 from tests.unit.storage.stores import flip, image
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3)))
@@ -67,24 +68,6 @@ def spooled(directory: Path, content: Mapping[bytes, bytes], meta: SnapshotMeta 
 def begin(receiver: Path, file: SnapshotFile, state: Records) -> AssembledSnapshot:
     """Begin to receive `file` in the directory `receiver`, whose node has the records `state`."""
     return AssembledSnapshot.open(receiver, file.snapshot_id, file.meta, file.size, file.blocks(), state)
-
-
-def transfer(file: SnapshotFile, to: AssembledSnapshot, bytes_max: int = 1 << 60) -> int:
-    """Send the requested data, or about `bytes_max` of it. Return the number of bytes sent, including digests."""
-    sent = 0
-    while to.has_more_wants or to.requested_bytes:
-        for want in to.next_wants():
-            if want.pieces is not None:
-                recipe, data = file.recipe(want.offset, want.length, want.pieces.digests)
-                to.add(want.offset, data, crc32c(data), recipe)
-                sent += len(data) + len(want.pieces.digests)
-            else:
-                chunk = file.read(want.offset, want.length)
-                to.add(chunk.offset, chunk.data, chunk.crc32c, ())
-                sent += len(chunk.data)
-            if sent >= bytes_max:
-                return sent
-    return sent
 
 
 def state_in(directory: Path) -> Content:

@@ -1,12 +1,12 @@
-"""Snapshots from disk to disk: complete or not at all, and no data is sent twice.
+"""Snapshots from disk to disk: complete or not at all. `test_assembly.py` tests how little data a transfer needs.
 
 The sender's *spool* writes a state into a snapshot file, whose size is a multiple of 512. Its id is the index, the term
-and the start of its digest, in 16 hex digits each. The receiver appends chunks to `incoming/<id>.part`. It syncs that
-file every `SYNC_BYTES` and at its end, and notes the synced length in `<id>.offset`. `finish` builds the state in the
-next folder `state-<n>`, freeing the file's space as it goes, and returns the folder's name.
+and the start of its digest, in 16 hex digits each. The receiver writes what it has requested to `incoming/<id>.part`.
+`finish` builds the state in the next folder `state-<n>`, freeing the file's space as it goes, and returns the folder's
+name.
 
-The files and databases are real, and `send` stands for the network. `image` copies a directory as a kill would leave
-it.
+The files and databases are real. `transfer` stands for the network, and returns the number of bytes that it has sent.
+`image` copies a directory as a kill would leave it.
 """
 
 from __future__ import annotations
@@ -24,18 +24,17 @@ from hypothesis import strategies as st
 
 from raftkv.raft.types import ConfState, HardState, SnapshotMeta
 from raftkv.state.store import MemoryStore
-from raftkv.storage.checksum import crc32c
 from raftkv.storage.data_dir import remove_leftovers
-from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
-from raftkv.storage.snapshots import files as snapshots
+from raftkv.storage.errors import SnapshotFailed, SyncFailed
 from raftkv.storage.snapshots import received_file
-from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.assembly import AssembledSnapshot
+from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.snapshots.format import SnapshotParser
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
+from tests.unit.storage.snapshots.transfers import transfer
 from tests.unit.storage.stores import flip, image, new_log, open_log
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3), (2, 3, 4), (9,), (3,), auto_leave=True))
-CHUNK_BYTES = 50_000
 
 
 @pytest.fixture
@@ -76,14 +75,9 @@ def receiver(tmp_path: Path) -> Path:
     return directory
 
 
-def incoming(receiver: Path, file: SnapshotFile) -> IncomingSnapshot:
-    return IncomingSnapshot.open(receiver, file.snapshot_id, file.meta, file.size)
-
-
-def send(file: SnapshotFile, to: IncomingSnapshot, until: int | None = None) -> None:
-    while to.offset < (file.size if until is None else until):
-        chunk = file.read(to.offset, CHUNK_BYTES)
-        to.write(chunk.offset, chunk.data, chunk.crc32c)
+def incoming(receiver: Path, file: SnapshotFile) -> AssembledSnapshot:
+    """Begin or resume receiving `file` on a node whose state is empty."""
+    return AssembledSnapshot.open(receiver, file.snapshot_id, file.meta, file.size, file.blocks(), MemoryStore())
 
 
 def pairs_in(directory: Path) -> dict[bytes, bytes]:
@@ -93,8 +87,7 @@ def pairs_in(directory: Path) -> dict[bytes, bytes]:
 
 def test_a_state_arrives(file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]) -> None:
     receiving = incoming(receiver, file)
-    assert receiving.offset == 0
-    send(file, receiving)
+    transfer(file, receiving)
     name = receiving.finish()
     assert name == "state-2"
     assert pairs_in(receiver / name) == content
@@ -106,7 +99,7 @@ def test_an_empty_state_arrives(tmp_path: Path, spool: SnapshotSpool, receiver: 
     file = spool.create(MemoryStore().view(), META)
     assert file.size % 512 == 0
     receiving = incoming(receiver, file)
-    send(file, receiving)
+    transfer(file, receiving)
     assert pairs_in(receiver / receiving.finish()) == {}
 
 
@@ -151,52 +144,18 @@ def test_equal_states_give_equal_bytes(tmp_path_factory: pytest.TempPathFactory,
     shutil.rmtree(directory)
 
 
-def test_a_broken_connection_costs_nothing(file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]) -> None:
-    breaks = range(0, file.size, file.size // 7)
-    for until in breaks:
-        receiving = incoming(receiver, file)
-        assert receiving.offset >= until - file.size // 7
-        send(file, receiving, until)
-        reached = receiving.offset
-        receiving.close()
-        again = incoming(receiver, file)
-        assert again.offset == reached
-        again.close()
-    receiving = incoming(receiver, file)
-    send(file, receiving)
-    assert pairs_in(receiver / receiving.finish()) == content
-
-
-def test_a_killed_receiver_goes_on_where_its_disk_ends(
-    file: SnapshotFile, receiver: Path, content: dict[bytes, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(snapshots, "SYNC_BYTES", 150_000)
-    receiving = incoming(receiver, file)
-    # At 400,000 bytes, the last sync was at 300,000.
-    send(file, receiving, 400_000)
-    killed = image(receiver, tmp_path / "killed")
-    receiving.close()
-    # After a power loss, unsynced bytes may be anything.
-    (part,) = (killed / "incoming").glob("*.part")
-    with part.open("r+b") as opened:
-        opened.seek(300_000)
-        opened.write(os.urandom(200_000))
-    again = incoming(killed, file)
-    assert again.offset == 300_000
-    send(file, again)
-    assert pairs_in(killed / again.finish()) == content
-
-
 def test_a_restarted_sender_goes_on_with_the_same_bytes(
     state: StateStore, file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]
 ) -> None:
     receiving = incoming(receiver, file)
-    send(file, receiving, file.size // 2)
+    transfer(file, receiving, file.size // 2)
     again = SnapshotSpool(file.path.parent).create(state, META)
     assert again.snapshot_id == file.snapshot_id
     assert again.meta == META
     assert again.size == file.size
-    send(again, receiving)
+    receiving.release()
+    receiving = incoming(receiver, again)
+    assert transfer(again, receiving) < file.size
     assert pairs_in(receiver / receiving.finish()) == content
 
 
@@ -221,60 +180,17 @@ def test_a_spool_may_be_dropped(spool: SnapshotSpool, file: SnapshotFile) -> Non
     spool.discard()
 
 
-def test_another_snapshot_replaces_the_one_under_way(
-    file: SnapshotFile, receiver: Path, spool: SnapshotSpool, state: StateStore
-) -> None:
-    receiving = incoming(receiver, file)
-    send(file, receiving, 100_000)
-    receiving.close()
-    state.write([(b"more", b"x")], ())
-    with closing(state.view()) as view:
-        # The other snapshot has the same index, but other bytes.
-        other = spool.create(view, META)
-    receiving = incoming(receiver, other)
-    assert receiving.offset == 0
-    assert [path.name for path in (receiver / "incoming").iterdir()] == [f"{other.snapshot_id.decode()}.part"]
-    send(other, receiving)
-    assert pairs_in(receiver / receiving.finish())[b"more"] == b"x"
-
-
-def test_a_bad_chunk_is_refused_and_the_next_goes_on(file: SnapshotFile, receiver: Path) -> None:
-    receiving = incoming(receiver, file)
-    send(file, receiving, CHUNK_BYTES)
-    chunk = file.read(CHUNK_BYTES, 1000)
-    wrong = [
-        (chunk.offset, chunk.data, chunk.crc32c ^ 1),
-        (chunk.offset, chunk.data[:-1], chunk.crc32c),
-        (chunk.offset + 1, chunk.data, chunk.crc32c),
-        (chunk.offset - 1, chunk.data, chunk.crc32c),
-        (1 << 63, chunk.data, chunk.crc32c),
-        (chunk.offset, bytes(file.size), crc32c(bytes(file.size))),
-    ]
-    for offset, data, checksum in wrong:
-        with pytest.raises(ChunkRefused) as caught:
-            receiving.write(offset, data, checksum)
-        assert caught.value.expected_offset == receiving.offset == CHUNK_BYTES
-    again = file.read(0, 1000)
-    # A repeated chunk is skipped.
-    receiving.write(again.offset, again.data, again.crc32c)
-    assert receiving.offset == CHUNK_BYTES
-    send(file, receiving)
-    receiving.finish()
-
-
 def test_an_incomplete_snapshot_is_refused(file: SnapshotFile, receiver: Path) -> None:
     receiving = incoming(receiver, file)
-    send(file, receiving, file.size - CHUNK_BYTES)
-    with pytest.raises(SnapshotFailed, match="only"):
+    receiving.next_wants()
+    with pytest.raises(SnapshotFailed, match="have not arrived"):
         receiving.finish()
-    send(file, receiving)
-    receiving.finish()
 
 
 @pytest.mark.parametrize("part", [0.0, 0.001, 0.1, 0.5, 0.9, 0.9999])
 def test_a_snapshot_that_went_bad_on_the_disk_is_refused(file: SnapshotFile, receiver: Path, part: float) -> None:
     receiving = incoming(receiver, file)
-    send(file, receiving)
+    transfer(file, receiving)
     (stored,) = (receiver / "incoming").glob("*.part")
     flip(stored, int(file.size * part))
     with pytest.raises(SnapshotFailed):
@@ -282,8 +198,7 @@ def test_a_snapshot_that_went_bad_on_the_disk_is_refused(file: SnapshotFile, rec
     assert sorted(path.name for path in receiver.iterdir()) == ["incoming", "state-1"]
     # The damaged file is gone, so the next transfer starts from the beginning.
     again = incoming(receiver, file)
-    assert again.offset == 0
-    send(file, again)
+    assert transfer(file, again) == file.size
     again.finish()
 
 
@@ -328,7 +243,7 @@ ID = f"{120:016x}-{7:016x}-{'ab' * 8}".encode()
 )
 def test_an_invalid_announcement_is_refused(receiver: Path, snapshot_id: bytes, total: int, fault: str) -> None:
     with pytest.raises(SnapshotFailed, match=fault):
-        IncomingSnapshot.open(receiver, snapshot_id, META, total)
+        AssembledSnapshot.open(receiver, snapshot_id, META, total, b"", MemoryStore())
     assert not list((receiver / "incoming").glob("*"))
 
 
@@ -337,24 +252,10 @@ def test_a_snapshot_must_match_its_announcement(file: SnapshotFile, receiver: Pa
         (file.snapshot_id[:34] + b"0" * 16, META, "digest is not the one"),
         (file.snapshot_id, SnapshotMeta(120, 7, ConfState((1,))), "metadata differs"),
     ):
-        receiving = IncomingSnapshot.open(receiver, wrong_id, wrong_meta, file.size)
-        send(file, receiving)
+        receiving = AssembledSnapshot.open(receiver, wrong_id, wrong_meta, file.size, file.blocks(), MemoryStore())
+        transfer(file, receiving)
         with pytest.raises(SnapshotFailed, match=fault):
             receiving.finish()
-
-
-@pytest.mark.parametrize("progress", [b"", b"junk", bytes(20), b"\x00" * 7 + b"\x7f" + bytes(12)])
-def test_an_unreadable_note_of_progress_means_from_the_beginning(
-    file: SnapshotFile, receiver: Path, progress: bytes
-) -> None:
-    receiving = incoming(receiver, file)
-    send(file, receiving, 100_000)
-    receiving.close()
-    (note,) = (receiver / "incoming").glob("*.offset")
-    note.write_bytes(progress)
-    again = incoming(receiver, file)
-    assert again.offset == 0
-    again.close()
 
 
 def test_reads_outside_the_file_are_refused(file: SnapshotFile) -> None:
@@ -372,7 +273,7 @@ def test_reads_outside_the_file_are_refused(file: SnapshotFile) -> None:
 def test_a_full_disk_ends_the_transfer_and_not_the_node(
     file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`SnapshotFailed` only ends the transfer, whereas `SyncFailed` in the tests below stops the node."""
+    """`SnapshotFailed` only ends the transfer, whereas `SyncFailed` in a test below stops the node."""
     receiving = incoming(receiver, file)
 
     def full(*_: object) -> int:
@@ -380,7 +281,7 @@ def test_a_full_disk_ends_the_transfer_and_not_the_node(
 
     monkeypatch.setattr(os, "pwrite", full)
     with pytest.raises(SnapshotFailed, match="No space left"):
-        send(file, receiving)
+        transfer(file, receiving)
     assert list((receiver / "incoming").iterdir()) == []
 
 
@@ -398,13 +299,14 @@ def test_a_full_disk_leaves_no_half_spool(state: StateStore, spool: SnapshotSpoo
 
 def test_a_failing_disk_stops_the_node(file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     receiving = incoming(receiver, file)
+    transfer(file, receiving)
 
-    def fail(descriptor: int) -> None:
+    def fail(directory: Path) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr(os, "fsync", fail)
+    monkeypatch.setattr(received_file, "sync_directory", fail)
     with pytest.raises(SyncFailed, match="Input/output error"):
-        send(file, receiving)
+        receiving.finish()
 
 
 def test_the_switch_to_an_installed_state_is_atomic(
@@ -415,7 +317,7 @@ def test_the_switch_to_an_installed_state_is_atomic(
     log = new_log(data_dir)
     StateStore.open(data_dir / log.state_name, create=True).close()
     receiving = incoming(data_dir, file)
-    send(file, receiving)
+    transfer(file, receiving)
     name = receiving.finish()
     before = image(data_dir, tmp_path / "before")
     log.install(META, HardState(8, 0, META.index), name)
@@ -442,14 +344,14 @@ def test_a_receiver_killed_while_building_builds_again(
     tmp_path: Path, file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]
 ) -> None:
     receiving = incoming(receiver, file)
-    send(file, receiving)
+    transfer(file, receiving)
     killed = image(receiver, tmp_path / "killed")
     receiving.finish()
     half = killed / "state-2.tmp"
     StateStore.open(half, create=True).close()
     again = incoming(killed, file)
-    # Nothing is sent again.
-    assert again.offset == file.size
+    # Only the header and the trailer are sent again.
+    assert transfer(file, again) < 1024
     name = again.finish()
     assert pairs_in(killed / name) == content
     assert remove_leftovers(killed, name) == ["state-1", "state-2.tmp"]
@@ -461,7 +363,7 @@ def test_the_file_gives_its_room_to_the_state(
     """The received file shrinks while the state is built, so both together never take much more space than one."""
     monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
     receiving = incoming(receiver, file)
-    send(file, receiving)
+    transfer(file, receiving)
     left: list[int] = []
     write = StateStore.write
 
@@ -475,33 +377,6 @@ def test_the_file_gives_its_room_to_the_state(
     assert left[-1] < file.size / 3 < left[0]
 
 
-def test_a_receiver_killed_while_building_gets_the_lost_part_again(
-    tmp_path: Path, file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch, content: dict[bytes, bytes]
-) -> None:
-    """Images are taken while the file's space is freed. From each, the transfer resumes and gives the whole state."""
-    monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
-    receiving = incoming(receiver, file)
-    send(file, receiving)
-    killed = []
-    write = StateStore.write
-
-    def watched(self: StateStore, *batch: Any) -> None:
-        write(self, *batch)
-        if len(killed) < 20:
-            killed.append(image(receiver, tmp_path / f"killed{len(killed)}"))
-
-    monkeypatch.setattr(StateStore, "write", watched)
-    receiving.finish()
-    monkeypatch.setattr(StateStore, "write", write)
-    resumed_at = []
-    for place in killed[::5]:
-        again = incoming(place, file)
-        resumed_at.append(again.offset)
-        send(file, again)
-        assert pairs_in(place / again.finish()) == content
-    assert min(resumed_at) < file.size, "no image has lost a part of the file"
-
-
 def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of LevelDB's write-ahead files is cut to its synced length, as by a power cut. The state is still whole."""
     synced: dict[int, int] = {}
@@ -510,13 +385,12 @@ def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypa
         found = os.fstat(descriptor)
         synced[found.st_ino] = found.st_size
 
-    incoming = IncomingSnapshot.open(tmp_path / "receiver", file.snapshot_id, META, file.size)
-    chunk = file.read(0, file.size)
-    incoming.write(0, chunk.data, chunk.crc32c)
+    receiving = incoming(tmp_path / "receiver", file)
+    transfer(file, receiving)
     monkeypatch.setattr(os, "fsync", record)
     # With the larger memtable of these options, nothing reaches a table.
     monkeypatch.setattr(received_file, "BUILD_OPTIONS", STATE_OPTIONS)
-    directory = tmp_path / "receiver" / incoming.finish()
+    directory = tmp_path / "receiver" / receiving.finish()
     assert directory.parent.stat().st_ino in synced
     for log in directory.glob("*.log"):
         os.truncate(log, synced.get(log.stat().st_ino, 0))
