@@ -307,7 +307,7 @@ class LeaseTimeToLiveResponse(_message.Message):
     ttl_ms: _builtins.int
     """TTL in milliseconds; not of etcd."""
     granted_ttl_ms: _builtins.int
-    """grantedTTL in milliseconds; not of etcd. Nodes before 0.10.0 leave it at 0."""
+    """grantedTTL in milliseconds; not of etcd."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property

@@ -258,7 +258,7 @@ class StatusResponse(_message.Message):
 
     @_builtins.property
     def progress(self) -> Global___MaintenanceProgress:
-        """Always set, except by etcd and by nodes before 0.6.0."""
+        """Always set, except by etcd."""
 
     @_builtins.property
     def notes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActiveCondition]:

@@ -36,8 +36,8 @@ T = TypeVar("T")
 STALL_S = 60.0
 """A long call without a timeout from the user fails if the nodes show no progress for this long."""
 POLL_S = 0.5
-# The timeout of a long call if the user has given none. It is finite because older nodes apply their own short deadline
-# to a call that has no deadline.
+# The timeout of a long call if the user has given none. It is finite because a server may apply its own short
+# deadline to a call that has no deadline.
 _UNLIMITED_S = 7 * 86400.0
 
 

@@ -243,8 +243,4 @@ def _urls(peer: str | Sequence[str]) -> list[str]:
 
 def version_text(status: maintenance_pb2.StatusResponse) -> str:
     """Return the version that a node runs, for a person to read."""
-    # Neither etcd nor raftkv before 0.3.0 reports `raftkv_version`.
-    if not status.raftkv_version:
-        return f"etcd API {status.version}"
-    # Three releases call themselves 0.1.0, but only the last of them, which is 0.3.0, reports `raftkv_version`.
-    return "raftkv 0.3.0" if status.raftkv_version == "0.1.0" else f"raftkv {status.raftkv_version}"
+    return f"raftkv {status.raftkv_version}" if status.raftkv_version else f"etcd API {status.version}"

@@ -146,8 +146,8 @@ class Maintenance:
             endpoint: the node to read from. None uses any connected node.
             timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
                 then still limited by the timeout that the client was created with.
-            compact: leave out the earlier versions of keys, which a restore discards anyway. etcd, and raftkv nodes
-                before 0.6.0, ignore this option.
+            compact: leave out the earlier versions of keys, which a restore discards anyway. etcd ignores this
+                option.
 
         Raises:
             SnapshotDamaged: the stream ended early, a checksum does not match, or the snapshot has no state. Discard

@@ -90,16 +90,16 @@ class Quotas:
         return tuple(self._quota_from_pb(quota) for quota in response.quotas if quota.prefix.startswith(namespace))
 
     async def _limits(self, key: Text, *, unless_roomy: bool = False) -> bool:
-        """Return whether a quota applies to `key`. Nodes before 0.5.0 reveal only the quotas that the user may list.
+        """Return whether a quota applies to `key`.
 
         Args:
-            unless_roomy: ignore the quotas that are less than half full. This has no effect with nodes before 0.6.0.
+            unless_roomy: ignore the quotas that are less than half full.
         """
         request = quota_pb2.QuotaListRequest(key=self._with_namespace(key))
         response = await self._context.call(QUOTA_LIST, request, RoutingPurpose.READ, DEFAULT)
         if unless_roomy and response.key_has_room:
             return False
-        return response.limits_key or any(request.key.startswith(quota.prefix) for quota in response.quotas)
+        return response.limits_key
 
     def _with_namespace(self, prefix: Text) -> bytes:
         full_prefix = self._context.namespace.prefix + to_bytes(prefix, "prefix")

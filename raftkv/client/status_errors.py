@@ -1,6 +1,6 @@
 """Extracts the problems that a node reports in its status response.
 
-A current raftkv node lists them in `conditions`. etcd and older raftkv nodes have only the texts in `errors`.
+A raftkv node lists them in `conditions`. etcd has only the texts in `errors`.
 """
 
 from __future__ import annotations

@@ -56,8 +56,8 @@ def is_alive(supervisor: dict[str, Any]) -> bool:
         os.kill(pid, 0)
         if supervisor.get("born"):
             return bool(start_time(pid) == supervisor["born"])
-        # A record without a start time is from an older version of raftkv, or from a system without /proc. The pid
-        # may have been reused, so check the control socket too, if there is one.
+        # A record from a system without /proc has no start time. The pid may have been reused, so check the control
+        # socket too, if there is one.
         return not supervisor["socket"] or _accepts_connections(supervisor["socket"])
     return False
 

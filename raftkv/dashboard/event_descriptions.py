@@ -32,8 +32,6 @@ _SENTENCES = {
     "transfer_aborted": "{node} gives up handing leadership to {peer}",
     "snapshot_needed": "{peer} is so far behind that {node} sends it a snapshot",
     "snapshot_accepted": "{node} has received a snapshot",
-    # Only nodes of older raftkv versions report "store_lost".
-    "store_lost": "{peer} has lost entries, so its votes no longer count",
     "commit_conflict": "{node} and {peer} disagree about a committed entry",
     "last_write": "Last write under the old leader: {revision}",
     "first_write": "First write under the new leader: {revision}",

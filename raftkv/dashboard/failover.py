@@ -131,7 +131,7 @@ def build_story(
     # Each node reports its own last write. Take the earliest report of the highest revision.
     last_write = max(last_writes, key=lambda event: (event.revision, -event.at), default=None)
     first_write = _first_write(
-        [event for event in events if event.kind == "first_write" and event.term == term and event.at < end], last_write
+        [event for event in events if event.kind == "first_write" and event.term == term and event.at < end]
     )
     if last_write and first_write and first_write.revision > last_write.revision + 1:
         # There are revisions between the last known write under the old leader and the first under the new leader. The
@@ -202,14 +202,11 @@ def _cause(
     )[-1:]
 
 
-def _first_write(reports: Sequence[NodeEvent], last_write: NodeEvent | None) -> NodeEvent | None:
+def _first_write(reports: Sequence[NodeEvent]) -> NodeEvent | None:
     """Merge the nodes' "first_write" events into one event, or return None if there is no such event.
 
     The result has the time of the earliest event, and the revision of the event that knows the revision most exactly.
     """
-    # Nodes of older raftkv versions also report "first_write" for a write that the old leader appended. Ignore the
-    # events whose revision is not newer than the old leader's last write.
-    reports = [event for event in reports if last_write is None or event.revision > last_write.revision]
     if not reports:
         return None
     exact = min(reports, key=lambda event: (bool(event.detail), event.revision))

@@ -1,6 +1,6 @@
-"""The dashboard's Locks and Leases views for etcd and older versions of raftkv.
+"""The dashboard's Locks and Leases views for etcd.
 
-Those servers lack the gRPC service `Samples`, which streams pages of locks and leases for display.
+etcd lacks the gRPC service `Samples`, which streams pages of locks and leases for display.
 
 In a lock or an election, each contender has the key `<name>/<its lease id in hex>`. The contender with the oldest
 key is the holder. The leases' keys therefore reveal all lock names, and no full scan is needed.

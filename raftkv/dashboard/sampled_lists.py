@@ -1,7 +1,7 @@
 """Builds the updates for the Keys, Locks and Leases views from one node's samples.
 
-A *sample* describes only the rows that are on screen; see `proto/raftkv/v1/samples.proto`. etcd and older versions of
-raftkv do not send samples. For them, this module falls back to `watched_keys` and `polled_leases`.
+A *sample* describes only the rows that are on screen; see `proto/raftkv/v1/samples.proto`. etcd does not send
+samples. For etcd, this module falls back to `watched_keys` and `polled_leases`.
 
 Samples come from the *best* node: the leader, or else any responding node. A *page* is one screenful of a list.
 

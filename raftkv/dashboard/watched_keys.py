@@ -1,7 +1,7 @@
 """Keeps the dashboard's Keys view up to date, using a range read followed by a watch.
 
-The view normally uses raftkv's `Samples` gRPC service. This module is the fallback for etcd and older versions of
-raftkv, which lack that service.
+The view normally uses raftkv's `Samples` gRPC service. This module is the fallback for etcd, which lacks that
+service.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from typing import Any, Self
 from raftkv.common import supervisor_record
 from raftkv.common.own_files import remove_if_empty
 from raftkv.local import layout as layouts
-from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClusterError, UnknownNode
+from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClusterError
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import AsyncLocalCluster
 
@@ -120,7 +120,7 @@ class ControlServer:
                     self.successor = request.get("successor")
                     self._down_clients.append(writer)
                     if not self.down_requested.done():
-                        self.down_requested.set_result(bool(request.get("remove") or request.get("remove_own")))
+                        self.down_requested.set_result(bool(request.get("remove_own")))
                     return
                 response = {"ok": True, "result": await self._execute(request)}
             except LocalClusterError as error:
@@ -243,23 +243,6 @@ def ask_supervisor(supervisor: dict[str, Any], operation: str, *, timeout_s: flo
     if not response["ok"]:
         raise LocalClusterError(response["error"])
     return response["result"]
-
-
-def start_nodes(directory: Path, target: str) -> list[str]:
-    """Start those target nodes that are down, and return their names. Raise the same errors as `ask_cluster`."""
-    try:
-        return list(ask_cluster(directory, "start", target=target))
-    except LocalClusterError as error:
-        if "op 'start'" not in str(error):
-            raise
-    # Supervisors older than 0.6.0 lack the "start" operation, so use "restart" on the target nodes that have exited.
-    rows = fetch_status(directory)
-    words = {word.strip() for word in target.split(",")}
-    known = tuple(row.name for row in rows)
-    if unknown := words - {*known, "leader", "followers", "all"}:
-        raise UnknownNode(min(unknown), known, accepts_roles=True)
-    names = [row.name for row in rows if row.process == "exited" and words & {row.name, "followers", "all"}]
-    return list(ask_cluster(directory, "restart", target=",".join(names))) if names else []
 
 
 def fetch_status(directory: Path) -> list[NodeRow]:

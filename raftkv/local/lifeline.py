@@ -6,8 +6,7 @@ On Linux, the kernel sends the node SIGKILL when its parent dies (PR_SET_PDEATHS
 paused. On other systems, the supervisor holds the write end of a pipe, and the node kills itself when it reads EOF.
 
 The supervisor sets `RAFTKV_LIFELINE=parent=PID[,fd=N][,faults=M]` in the node's environment. N and M are file
-descriptors: N is the read end of the pipe, and M is a socket for fault injection commands. A node that runs an
-older raftkv version ignores M.
+descriptors: N is the read end of the pipe, and M is a socket for fault injection commands.
 
 `python -m raftkv` calls `attach` at the very start, so this module must load fast and imports only the standard
 library.

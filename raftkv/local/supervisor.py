@@ -557,7 +557,7 @@ class AsyncLocalCluster:
                 channel.send_and_poll()  # updates `has_acknowledged`
                 if not channel.has_acknowledged:
                     raise LocalClusterError(
-                        f"{name} does not support fault injection because it runs an older raftkv or another program"
+                        f"{name} does not support fault injection because it runs another program than raftkv"
                     )
         self._injector = self._injector or Injector(self.layout, self.process)
         return self._injector

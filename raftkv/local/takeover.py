@@ -75,8 +75,7 @@ class FormerSupervisor:
         `successor_pid` is the pid of the supervisor that took over, or None if the whole cluster is shutting down.
         """
         try:
-            # `remove=False` keeps the cluster's data and logs.
-            await self.ask("down", remove=False, successor=successor_pid, timeout_s=_DOWN_TIMEOUT_S)
+            await self.ask("down", successor=successor_pid, timeout_s=_DOWN_TIMEOUT_S)
         except LocalClusterError:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self.process.kill()

@@ -118,8 +118,7 @@ __all__ = [
     "time_left",
 ]
 
-# In 0.2.0, these modules were directly in `raftkv.recipes`. Pickles and some programs still use the old module names,
-# so those names remain as aliases. No other module needs an alias.
+# Stored pickles of 0.2.0 name these modules directly below `raftkv.recipes`, and need the aliases in order to load.
 _MOVED = {
     "caches": "base_cache cache cache_entries key_cache",
     "coordination": "barrier bulkhead counter double_barrier following leader_task priority_queue queue"
@@ -130,4 +129,4 @@ _MOVED = {
 }
 for _folder, _names in _MOVED.items():
     for _name in _names.split():
-        sys.modules[f"{__name__}.{_name}"] = globals()[_name] = sys.modules[f"{__name__}.{_folder}.{_name}"]
+        sys.modules[f"{__name__}.{_name}"] = sys.modules[f"{__name__}.{_folder}.{_name}"]

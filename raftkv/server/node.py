@@ -289,8 +289,6 @@ async def _open_storage(config: NodeConfig, environment: Environment) -> NodeSto
 def _stop_on_signals(config: NodeConfig, systemd: Systemd, stop_requests: list[str]) -> asyncio.Future[str]:
     """Install handlers for SIGTERM, SIGINT and the exit of the parent process.
 
-    `config.lifeline_fd` is a file descriptor that reaches end of file when the parent process exits.
-
     Return a future that resolves to the first reason to stop. Every reason is also appended to `stop_requests`.
     """
     loop = asyncio.get_running_loop()
@@ -304,13 +302,4 @@ def _stop_on_signals(config: NodeConfig, systemd: Systemd, stop_requests: list[s
 
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, request_stop, signal.Signals(signal_number).name)
-    if config.lifeline_fd is not None:
-        descriptor = config.lifeline_fd
-
-        def stop_if_parent_exited() -> None:
-            if not os.read(descriptor, 1):
-                loop.remove_reader(descriptor)
-                request_stop("the process that started this node has exited")
-
-        loop.add_reader(descriptor, stop_if_parent_exited)
     return stop

@@ -306,7 +306,7 @@ class SimCluster:
 
         def receive() -> None:
             # A real stream begins with a greeting (see `on_connected`), but a simulated message can overtake the
-            # greeting. In a cluster that an older version has formed (without `founders`), the leader needs the
+            # greeting. In a cluster that was formed in log format 2 (without `founders`), the leader needs the
             # greeting to learn that a new disk requires a snapshot. In such a cluster, drop a message that precedes the
             # greeting if either node has a replacement disk.
             has_new_disk = (

@@ -41,7 +41,7 @@ class SimConfig:
     has_founders: bool
     """Whether the initial conf state lists `founders`, the members that are all needed to form the cluster.
 
-    False simulates a cluster that an older version of raftkv has formed.
+    False simulates a cluster that was formed in log format 2.
     """
 
     @classmethod

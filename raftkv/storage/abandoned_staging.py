@@ -15,7 +15,6 @@ from pathlib import Path
 
 from raftkv.common.node_files import DATABASE, RECOVERY_COPIES, is_database
 from raftkv.common.own_files import RANDOM_SUFFIX, Names, entries, foreign_paths, own_files, remove_folder
-from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.log.opening import FIRST_STATE_NAME
 
 _CONTENT = Names(
@@ -69,10 +68,7 @@ def _has_our_data(folder: Path) -> bool:
 
 
 def _is_abandoned(folder: Path) -> bool:
-    if any(foreign_paths(folder, _CONTENT)):
-        return False
-    # Versions up to 0.9.0 do not lock the staging directory, so also check whether a database in it is open.
-    return not any(is_locked(file.parent) for file in own_files(folder, _CONTENT) if file.name == "LOCK")
+    return not any(foreign_paths(folder, _CONTENT))
 
 
 def _try_lock(descriptor: int) -> bool:

@@ -46,8 +46,8 @@ _STATES = Names(folders={rf"{STATE_NAME}(\.tmp)?": DATABASE})
 """The state directories. A name that ends with .tmp means that the directory is unfinished."""
 
 COPY_NAME = "state-0.tmp"
-"""The directory for a temporary copy of the state. It is named like an unfinished state directory, so that even
-older versions of raftkv, which do not make such copies, remove it at startup.
+"""The directory for a temporary copy of the state. It is named like an unfinished state directory, so that a node
+removes it at startup.
 """
 
 BALLAST_NAME = "ballast"
@@ -109,7 +109,7 @@ def make_private(data_dir: Path) -> None:
     """Create the data directory if it is missing, accessible only to its owner.
 
     An existing directory keeps its permissions, because it may contain unrelated files. The node's own files in it lose
-    the permissions that `umask_for` excludes, because older versions left these files accessible to other users.
+    the permissions that `umask_for` excludes, because they may be accessible to other users.
     """
     check_reachable(data_dir)
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)

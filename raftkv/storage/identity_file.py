@@ -8,7 +8,7 @@ A copied file gets a new birth (creation) time. The *identity file* records two 
 or its log is a copy. The directory then gets a new id, and its old id is added to its *origins*, the list of its
 earlier ids. The same happens if a marker shows that an older copy was put back in place (see `log_marker`).
 
-The identity file holds a JSON object. Older raftkv versions write and read only its first three fields:
+The identity file holds a JSON object. A stored file may have only its first three fields:
 
     "store"     the current id, in hex
     "origins"   the earlier ids, in hex

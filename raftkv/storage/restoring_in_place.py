@@ -184,7 +184,7 @@ def has_node_run(directory: Path) -> bool:
 def _replaced_id(directory: Path) -> str | None:
     with contextlib.suppress(OSError, ValueError):
         replaced_id = (directory / RECOVERED_FROM_NAME).read_text()
-        # Older versions of raftkv do not remove `recovered-from` when they start, so look for other signs of a start.
+        # `recovered-from` can remain although a node has run here, so look for other signs of a start.
         if not has_node_run(directory):
             return replaced_id
     return None
@@ -199,8 +199,8 @@ def _id_of(directory: Path) -> str:
 
 
 def _move(paths: Iterable[Path], source: Path, destination: Path) -> None:
-    # Reverse alphabetical order moves the log after the state and the watermark. Older versions of raftkv ignore
-    # `restore-unfinished`, but with this order they see a half-moved directory as damaged rather than as usable.
+    # Reverse alphabetical order moves the log after the state and the watermark. A half-moved directory then
+    # looks damaged rather than usable, even without the file `restore-unfinished`.
     for path in sorted(paths, reverse=True):
         path.rename(destination / path.name)
     # Sync both directories, because POSIX does not say which of the two syncs makes a rename durable.

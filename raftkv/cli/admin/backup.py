@@ -88,7 +88,7 @@ def save(
             file = _save_in_directory(settings, file, keep, min_free, compact)
     if not no_confirm:
         # Tell the node that the backup is stored. An error is ignored, because the backup is valid even if the node
-        # does not record it. etcd and older nodes do not support this confirmation at all.
+        # does not record it. etcd does not support this confirmation at all.
         _confirm(settings)
     if not is_stream(file):
         click.echo(f"{journal.prefix(1, 'info')}Snapshot saved at {file}")

@@ -67,7 +67,7 @@ def last_backup(survey: Survey) -> Backup | None:
 def backup_line(survey: Survey) -> str:
     """Return a line that describes the newest backup.
 
-    Return "" if no member reports the time of its last backup. etcd and older nodes never report it.
+    Return "" if no member reports the time of its last backup. etcd never reports it.
     """
     if (backup := last_backup(survey)) is None:
         knows = any(answer.facts and answer.facts.HasField("last_backup_time") for _, _, answer in survey.nodes)

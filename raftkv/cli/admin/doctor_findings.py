@@ -252,7 +252,7 @@ def _exposure(survey: Survey) -> Iterator[Finding]:
 def _advertised_exposure(member: Member, answer: Answer) -> str:
     """Describe which of the member's advertised URLs other machines can reach without TLS or authentication.
 
-    This is needed for etcd and for older nodes, whose status has no `exposure` field.
+    This is needed for etcd, whose status has no `exposure` field.
     """
     parts = []
     for who, urls in (("clients", member.clientURLs), ("peers", member.peerURLs)):
@@ -334,7 +334,7 @@ def _unchecked(survey: Survey) -> Iterator[Finding]:
             if answer.are_facts_refused:
                 yield Finding("not_checked", "note", f"{summary}: that needs root's credentials.", _AS_ROOT, (name,))
             else:
-                remedy = "Compare them by hand. etcd, and raftkv before 0.4.0, never report them."
+                remedy = "Compare them by hand. etcd never reports them."
                 yield Finding("not_checked", "note", f"{summary}: the node did not report them.", remedy, (name,))
 
 

@@ -55,7 +55,7 @@ def scrubs(survey: Survey) -> list[Scrub]:
 def scrub_line(survey: Survey) -> str:
     """Return a line that describes each member's last scrub, the background check of its data.
 
-    Return "" if no member reports on scrubs. etcd and older nodes do not scrub their data.
+    Return "" if no member reports on scrubs. etcd does not scrub its data.
     """
     found = scrubs(survey)
     ages = [each.age_seconds for each in found if each.age_seconds is not None]

@@ -90,7 +90,7 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
         with contextlib.suppress(RaftkvError):
             answer = dataclasses.replace(answer, status=await node.status())
     if any(condition.name in ABOUT_THE_QUOTA for condition in status.conditions):
-        # The request for the largest key folders fails if the node is too old for it, or if the caller is not root.
+        # The request for the largest key folders fails if the caller is not root.
         with contextlib.suppress(RaftkvError):
             if (largest := await node.call(_LARGEST, LargestRequest())).HasField("total"):
                 answer = dataclasses.replace(answer, largest=largest)
@@ -136,9 +136,7 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
             asked_at = time.time()
             async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True), node.headers)) as reports:
                 async for report in reports:
-                    # An older node does not fill in `report.facts`, so its `wall_clock` is 0.
-                    if not (clock := report.facts.wall_clock):
-                        break
+                    clock = report.facts.wall_clock
                     offset_s = (clock - time.time(), clock - asked_at)
                     return dataclasses.replace(answer, facts=report.facts, clock_offset_s=offset_s)
     except AuthError:

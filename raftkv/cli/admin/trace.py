@@ -87,7 +87,7 @@ async def _trace_request(settings: Settings, method: Method[Any, Any], request: 
         json={"trace_id": trace_id, "revision": header.revision, "steps": rows},
     )
     if not header.steps:
-        click.echo("raftkv: this server reports no steps: it is etcd, or an older raftkv", err=True)
+        click.echo("raftkv: this server reports no steps, which only raftkv's nodes do", err=True)
 
 
 def waterfall(steps: Sequence[TraceStep]) -> str:

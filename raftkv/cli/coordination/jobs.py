@@ -251,7 +251,7 @@ def _schedule(job: Job) -> str:
 
 
 def _runner(name: str | None) -> str:
-    return "-" if name is None else _text(name) or "(earlier release)"
+    return "-" if name is None else _text(name) or "(unnamed)"
 
 
 def _name(settings: Settings, name: bytes) -> str:

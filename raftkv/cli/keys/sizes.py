@@ -66,7 +66,7 @@ def _scan(client: Client, request: SizesRequest) -> Iterator[KeyUsage]:
             part = client.call(_SIZES, request, RoutingPurpose.READ)
         except RaftkvError as error:
             if error.code == "UNIMPLEMENTED":
-                raise click.ClickException("--size needs nodes of raftkv 0.6.0 or later") from None
+                raise click.ClickException("--size needs raftkv's nodes; this server reports no sizes") from None
             raise
         for row in part.sizes:
             if last is not None and last.name == row.name:

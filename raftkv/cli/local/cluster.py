@@ -523,11 +523,11 @@ def start(targets: tuple[str, ...], directory: Path | None) -> None:
     With TARGETs, only those nodes are started. The nodes keep their data. Running and paused nodes are left alone. To
     start the cluster itself, use `up`.
     """
-    from raftkv.local.control import start_nodes
+    from raftkv.local.control import ask_cluster
 
     directory = _resolve_directory(directory)
     target = _joined(targets) if targets else "all"
-    if names := start_nodes(directory, target):
+    if names := ask_cluster(directory, "start", target=target):
         click.echo(f"started {', '.join(names)}")
     else:
         click.echo(f"{target}: not down" if targets else "no node is down")

@@ -26,8 +26,8 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.settings.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
 
 _ENVIRONMENT_PREFIX = environment.PREFIX
-# The names of the user's settings. This excludes "hidden" fields, which have only a flag that --help omits.
-_SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field.metadata.get("hidden")))
+# The names of the user's settings.
+_SETTINGS = ("config", *(field.name for field in fields(NodeConfig)))
 _SECOND_NAMES = {
     field.metadata["etcd"].replace("-", "_"): field.name for field in fields(NodeConfig) if "etcd" in field.metadata
 }
@@ -84,10 +84,9 @@ def _option_for_field(field: Field[Any]) -> click.Option:
         type=value_type,
         is_flag=value_type is bool,
         **({"required": True} if required else {"default": default}),
-        hidden=metadata.get("hidden", False),
         help=metadata["help"],
         show_default=default not in (None, "", False),
-        envvar=None if metadata.get("hidden") else _ENVIRONMENT_PREFIX + field.name.upper(),
+        envvar=_ENVIRONMENT_PREFIX + field.name.upper(),
         metavar=_metavar(field),
     )
 
@@ -112,7 +111,7 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
         content = read_toml(path)
     except (OSError, ValueError) as error:
         raise click.BadParameter(f"{path} cannot be read: {error}", ctx, param) from error
-    fields_by_name = {field.name: field for field in fields(NodeConfig) if not field.metadata.get("hidden")}
+    fields_by_name = {field.name: field for field in fields(NodeConfig)}
     values: dict[str, Any] = {}
     for key, value in content.items():
         name = key.replace("-", "_")

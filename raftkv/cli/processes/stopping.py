@@ -237,8 +237,8 @@ class Stopper:
 def _tell_runners_to_release_groups(processes: Sequence[Descendant]) -> None:
     """Send SIGURG to each directly nested raftkv, so that it sends SIGTERM to the process groups that it has skipped.
 
-    Older versions of raftkv ignore SIGURG. If this process signalled those groups itself, the signal would reach them
-    before the programs that created them, and a program such as supervisord would restart its children.
+    If this process signalled those groups itself, the signal would reach them before the programs that created them,
+    and a program such as supervisord would restart its children.
     """
     for each in processes:
         if each.is_runner and each.runner is None:

@@ -1,9 +1,9 @@
 """Reads whose staleness is bounded by an age (`max_staleness`), a revision (`min_revision`), or both.
 
 The client sends a linearizable request with the bounds as extra fields. A node whose local state satisfies the bounds
-answers without contacting the leader. Otherwise the node performs a normal linearizable read. etcd and older raftkv
-nodes ignore the extra fields and always read linearizably. So the response satisfies the bounds, unless the whole
-cluster has not reached `min_revision` yet. In that case, the client raises FutureRevision.
+answers without contacting the leader. Otherwise the node performs a normal linearizable read. etcd ignores the extra
+fields and always reads linearizably. So the response satisfies the bounds, unless the whole cluster has not reached
+`min_revision` yet. In that case, the client raises FutureRevision.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ class CallTracer:
             span.set_status(api.StatusCode.ERROR)
             raise
         else:
-            # etcd and older raftkv nodes report no steps.
+            # etcd reports no steps.
             if steps := response.header.steps:
                 arrived_ns = start_ns + 1000 * estimate_request_delay_us(steps, (time.time_ns() - start_ns) // 1000)
                 server_span = self._add_span(span, steps[0], arrived_ns)

@@ -8,7 +8,7 @@ background tasks.
 
 A stored response is a line of JSON, `{"status": 201, "headers": [[name, value], ...]}` with Latin-1 text, followed by
 the body. If the response itself could not be kept, `headers` is null, and the record only shows that the request was
-done. The JSON field `sender` holds digests of the request's headers. Records written by release 0.4.0 lack that field.
+done. The JSON field `sender` holds digests of the request's headers. A stored record may lack that field.
 
 See: draft-ietf-httpapi-idempotency-key-header, RFC 8941 3.3.3 (the key's syntax), RFC 9457 (error bodies).
 """

@@ -1,8 +1,7 @@
 """Decides whether a retry matches the first request closely enough to get the stored response.
 
-The *fingerprint* is a hash of the request and its credentials, which `once` compares. It is computed exactly as in
-release 0.4.0, because workers and records of that release may still exist. `Sender` covers the other headers, whose
-digests are stored with the response.
+The *fingerprint* is a hash of the request and its credentials, which `once` compares. Stored records hold it, so its
+computation must never change. `Sender` covers the other headers, whose digests are stored with the response.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ class FaultChannel:
         self.has_acknowledged = False
         """Whether the process has acknowledged any update, as of the last `send_and_poll` call.
 
-        This stays False if the process runs etcd or an older raftkv version, because those lack fault injection.
+        This stays False if the process runs another program, such as etcd, which lacks fault injection.
         """
 
     def open(self) -> socket.socket:

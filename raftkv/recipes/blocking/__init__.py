@@ -28,15 +28,12 @@ from raftkv.recipes.blocking.coordination import (
     BlockingHolding,
     Counter,
     DoubleBarrier,
-    LeaderTask,
     PriorityQueue,
     Queue,
     ReadWriteLock,
     Registration,
     Registry,
-    ScheduledTask,
     Semaphore,
-    T,
     follow,
 )
 from raftkv.recipes.blocking.event_log import EventLog
@@ -47,6 +44,7 @@ from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.live_settings import LiveSettings
 from raftkv.recipes.blocking.saga import Saga
 from raftkv.recipes.blocking.sharded_task import ShardedTask
+from raftkv.recipes.blocking.tasks import LeaderTask, ScheduledTask
 from raftkv.recipes.caches.base_cache import CacheOptions, CacheStats
 from raftkv.recipes.coordination.following import FollowedKeys
 from raftkv.recipes.coordination.job_records import Job, JobFailed, JobPlan, JobRun
@@ -122,8 +120,6 @@ __all__ = [
     "Step",
     "StepAttempt",
     "StepRefused",
-    # `T` is a type variable, which is exported for backward compatibility.
-    "T",
     "TimeIsUp",
     "Timestamp",
     "VersionConflict",

@@ -34,10 +34,9 @@ from raftkv.client import (
 )
 from raftkv.client.for_recipes import Block, BlockingBaseLock, Default, Wrapper
 
-# Earlier releases defined `LeaderTask`, `ScheduledTask` and `T` in this module, so it still exports them.
+# Stored pickles name `LeaderTask` and `ScheduledTask` in this module, and need them here in order to load.
 from raftkv.recipes.blocking.tasks import LeaderTask as LeaderTask
 from raftkv.recipes.blocking.tasks import ScheduledTask as ScheduledTask
-from raftkv.recipes.blocking.tasks import T as T
 from raftkv.recipes.coordination import (
     barrier,
     counter,

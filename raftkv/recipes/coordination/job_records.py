@@ -9,7 +9,7 @@ A scheduled job keeps everything below `<name>/.schedule/`:
     control/paused      exists while the job is paused; holds the time of the request
     control/requested   exists while a run on request is waiting; holds the time of the request
 
-Only `leader/` and `done` decide whether a scheduled time has been done, and earlier releases know only those keys.
+Only `leader/` and `done` decide whether a scheduled time has been done.
 
 The election of a leader-only job is `<name>/<lease>`. etcd's clients would mistake a permanent key under `<name>/` for
 a leader that never resigns, so the job's `record` and `runs/` are below `<name>.raftkv-job/` instead.
@@ -102,13 +102,10 @@ class Job:
     schedule: str = ""
     """The schedule as text for display, such as "every 60 s".
 
-    It is empty for a leader-only job, and for a job that only earlier releases of raftkv have run.
+    It is empty for a leader-only job, and for a job that has no record of its schedule.
     """
     runner: str | None = None
-    """The name of the process that leads the job, or None if there is no such process.
-
-    For a process of an earlier release of raftkv, the name is empty unless that process was given one.
-    """
+    """The name of the process that leads the job, or None if there is no such process."""
     standby: tuple[str, ...] = ()
     """The names of the processes that stand by, in the order in which they would take over from the leader."""
     next_time: datetime | None = None
@@ -429,8 +426,6 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
     paused = by_key.get(keys.paused)
     if (record is None or record.fence != leader_fence) and (unrecorded := unrecorded_run(done, record, runs)):
         runs.append(unrecorded)
-        if paused and candidates and by_key[keys.done].mod_revision > max(paused.mod_revision, leader_fence or 0):
-            faults.append("it is paused, but a process of an earlier release runs it anyway")
 
     next_time = None
     if record and record.schedule and done and not paused:

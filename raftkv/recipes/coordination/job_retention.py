@@ -98,8 +98,7 @@ class Retention:
         try:
             return await self._client.quotas._limits(self._keys.record, unless_roomy=has_failed)
         except RaftkvError:
-            # The query of the quotas can fail because raftkv 0.1.0 has no quotas, or because a proxy does not forward
-            # it.
+            # The query of the quotas can fail because a proxy does not forward it.
             return False
 
     async def _remember(self, revision: int) -> None:

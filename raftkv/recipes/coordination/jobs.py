@@ -98,22 +98,17 @@ class Jobs:
         requests that are pending at the same time cause only one run.
 
         Raises:
-            ConditionFailed: no process is left to run the job (code NO_RUNNER), or the leading process uses a release
-                of raftkv that would ignore the request (code OLD_RUNNER).
+            ConditionFailed: no process is left to run the job (code NO_RUNNER).
         """
-        job, keys = await self._controllable(name)
+        job, keys = await self._scheduled(name)
         if job.runner is None:
             raise ConditionFailed(f"no process is left to run the job {job.name_text!r}", code="NO_RUNNER")
         await with_room(self._client, keys, lambda: self._client.put(keys.requested, datetime.now(UTC).isoformat()))
         return await self._existing(name)
 
     async def pause(self, name: Text) -> Job:
-        """Skip the job's scheduled times until `resume`, without recording them. A run in progress continues.
-
-        Raises:
-            ConditionFailed: the leading process uses a release of raftkv that would ignore the pause (code OLD_RUNNER).
-        """
-        _, keys = await self._controllable(name)
+        """Skip the job's scheduled times until `resume`, without recording them. A run in progress continues."""
+        _, keys = await self._scheduled(name)
         put = Branches((Key(keys.paused).version == 0,), (Put(keys.paused, datetime.now(UTC).isoformat()),))
         repeater = Repeater(self._client, keys.paused)
         await with_room(self._client, keys, lambda: commit_with_retries(self._client, put, repeater=repeater))
@@ -210,10 +205,3 @@ class Jobs:
             text = f"the job {job.name_text!r} can be paused, resumed or run only through its own scheduler"
             raise ConditionFailed(text, code="OTHER_SCHEDULER")
         return job, JobKeys(job.name, job.kind, grouped=plan is not None)
-
-    async def _controllable(self, name: Text) -> tuple[Job, JobKeys]:
-        job, keys = await self._scheduled(name)
-        if job.runner == "":
-            text = f"a process of an earlier release runs the job {job.name_text!r}, and would ignore this; upgrade it"
-            raise ConditionFailed(text, code="OLD_RUNNER")
-        return job, keys

@@ -308,14 +308,12 @@ class Queue(Named):
         self,
         attempt: Callable[[KeyValue], Awaitable[T | None]],
         deadline: Deadline,
-        place: RecipeAcquisition | None = None,
     ) -> T:
         """Wait for a free item as `get` does, call `attempt` with it, and return the result of `attempt`.
 
         Args:
             attempt: tries to take the item. If it returns None, another consumer was faster, and the wait continues.
             deadline: the timeout of the wait.
-            place: an acquisition whose loss ends the wait with LockLost.
         """
         subject = f"an item from queue {self._name!r}"
         text = f"timed out waiting for {subject}"
@@ -325,8 +323,7 @@ class Queue(Named):
             limits_s = filter(None, (request_limit_s(deadline), self._client.default_timeout.total))
             return self._first_free_item(min(limits_s, default=None))
 
-        with contextlib.nullcontext() if place is None else LeaseScope(place):
-            return await ItemWait(self, wait, look, attempt).run()
+        return await ItemWait(self, wait, look, attempt).run()
 
     def _may_free_item(self, event: Event) -> bool:
         """Return whether there may be a free item after this event: an item was put, or a claim deleted."""

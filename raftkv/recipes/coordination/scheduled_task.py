@@ -280,7 +280,7 @@ class Shift:
         runs = list[JobRun]()
         done = self._ledger.done
         # Continue without the run records if they cannot be read, for example because the user's role covers only the
-        # keys that earlier releases used.
+        # election and the key `done`.
         with contextlib.suppress(RaftkvError):
             record, runs = await self._until_response(lambda: _read_history(self._client, self._keys))
             if unrecorded := job_records.unrecorded_run(done, record, runs):
@@ -297,7 +297,7 @@ class Shift:
         self._ledger = replace(ledger, done=done)
         if ledger.done > done:
             # Write the `record` key first, because it holds the decision on which times to skip. Then advance the key
-            # `done` too, because earlier releases read only that key.
+            # `done` too, because only that key decides whether a time has been done.
             self._recorder.record = replace(self._recorder.record, skip_until=ledger.settled)
             await self._recorder.update(ledger.done)
             await self._mark_done(ledger.done)
@@ -475,7 +475,7 @@ class Shift:
             raise
         except RaftkvError:
             # Continue even though the requests to pause or run the job cannot be read. For example, the user's role may
-            # cover only the keys that earlier releases used.
+            # cover only the election and the key `done`.
             return
         self._controls = {item.key: item for item in found.items}
 

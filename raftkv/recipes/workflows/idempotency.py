@@ -304,7 +304,6 @@ class Request:
                 if self._config.codec is not json:
                     raise
                 body = encode(self._typed_codec or Json(), answer, label="answer")
-                # Earlier releases of raftkv ignore the "type" field, and return the answer as plain JSON.
                 header["type"] = type(answer).__name__
         except Exception as error:  # noqa: BLE001
             # Store the encoding error. Otherwise every retry would run the function again.

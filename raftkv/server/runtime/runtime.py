@@ -454,7 +454,7 @@ class Runtime:
         """Update the peer connections after a membership change, and answer the requests for that change."""
         self._peer_events.update_links(conf)
         log = self._storage.log
-        # If older raftkv versions would misread this membership, switch to a log format that they cannot open.
+        # A log of format 2 is raised to format 3 once the membership has fields that format 2 lacks.
         if log.needs_format_for(conf):
             self._log_writer.run(lambda: log.use_format_for(conf))
         for apply in applies:

@@ -298,8 +298,8 @@ class MaintenanceService:
 def _expects_etcd_format(context: Context) -> bool:
     """Return whether the caller should get the snapshot in etcd's format, judging by its user agent.
 
-    Return False if the caller may be raftkv's SDK or CLI, whose released versions need raftkv's own format. They send
-    no user agent, or one of grpcio's: `grpc-python-asyncio/…`, or `grpc-python/…` from the CLI of 0.1.0.
+    Return False if the caller may be raftkv's SDK or CLI, which need raftkv's own format. They send no user agent, or
+    one of grpcio's, such as `grpc-python-asyncio/…`.
     """
     agent = context.header("user-agent")
     return agent is not None and "grpc-python" not in agent

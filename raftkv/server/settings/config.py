@@ -10,7 +10,6 @@ The fields of `NodeConfig` define the flags, environment variables, configuratio
     duration        the default as text, such as "10m". Present only if the flag accepts durations. The field itself
                     holds seconds
     etcd            etcd's name for the flag, which is accepted as an alias
-    hidden          True if help and docs omit the flag. Such flags are for programs that start nodes
 
 An address setting is normalized to comma-separated `host:port` items. An item keeps its scheme only if the scheme is an
 exception for its port: `http://` for a plaintext client address of a node with TLS, and `https://` for a metrics
@@ -394,13 +393,6 @@ class NodeConfig:
         "auto",
         "The log format. `auto` selects `console` on a terminal and `json` otherwise.",
         choices=("auto", "console", "json"),
-    )
-    lifeline_fd: int | None = _option(
-        None,
-        "Exit on EOF from this file descriptor, which means that the parent process has exited.",
-        hidden=True,
-        least=0,
-        most=1 << 20,
     )
 
     def __post_init__(self) -> None:

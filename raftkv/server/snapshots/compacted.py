@@ -1,6 +1,6 @@
 """Presents a state without the data that a restore would discard anyway: its sessions and earlier versions of keys.
 
-This makes a backup smaller. The result is an ordinary state, which older versions of raftkv can restore too.
+This makes a backup smaller. The result is an ordinary state, which is restored like any other.
 """
 
 from __future__ import annotations

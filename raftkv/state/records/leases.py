@@ -64,8 +64,7 @@ class LeaseChange(enum.Enum):
 
     GRANTED = enum.auto()
     GRANTED_NEVER_RENEWED = enum.auto()
-    """The lease was granted with `never_renewed` set. That flag is reported only through this event and is not stored,
-    so the state is the same as in raftkv versions that ignore the flag.
+    """The lease was granted with `never_renewed` set. That flag is reported only through this event and is not stored.
     """
     REVOKED = enum.auto()
     EXPIRED = enum.auto()

@@ -169,8 +169,8 @@ def apply_txn(
     if quotas.prefixes and (code := (yield from quotas.check_writes(reader, _writes(branch)))):
         return reader.refusal(code)
     if requires_keys and (yield from _deletes_required_key(branch)):
-        # Sessions store this refusal, so it must be the same as in older versions of raftkv. Those versions notice that
-        # a put's key is missing only after the transaction has deleted it, and so report the revision of that delete.
+        # The refusal reports the revision that the transaction's delete would have had. Sessions store it, so it must
+        # be the same in every version that applies this log.
         return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision + 1, compact_revision)
     response = TxnResponse()
     yield from _run_branch(overlay, branch, compact_revision, response, builder)

@@ -42,7 +42,7 @@ from raftkv.storage.checksum import crc32c
 
 FORMAT_VERSION = 3
 PREVIOUS_FORMAT_VERSION = 2
-"""The previous format, which older versions of raftkv can open. It lacks four `ConfState` fields:
+"""The previous format. It lacks four `ConfState` fields:
 
     stores           the ids of the voters' data directories
     joining          the learners that wait for promotion

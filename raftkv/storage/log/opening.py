@@ -342,7 +342,7 @@ def open_watermark(path: Path, identity: Identity, *, new: bool) -> Watermark:
 
 def write_empty_log(engine: Engine, identity: Identity) -> Identity:
     """Durably write the records of an empty log to a new database, and return the stored identity."""
-    # Start with the previous format, which older versions of raftkv can open. The format is upgraded when the log first
+    # A new log takes the same path as a stored one of the previous format. The format is upgraded when the log first
     # needs a newer field of the conf state, such as the ids of the members' data directories.
     stored = replace(identity, format_version=keys.PREVIOUS_FORMAT_VERSION)
     # Make the watermark's name durable first, because a log with records is rejected if its watermark is missing.

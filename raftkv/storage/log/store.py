@@ -245,7 +245,7 @@ class LogStore:
         return keys.format_for(conf) > self.identity.format_version
 
     def use_format_for(self, conf: ConfState) -> None:
-        """Upgrade the log's format version if `conf` requires it. Older versions of raftkv then refuse the log."""
+        """Upgrade the log's format version if `conf` requires it."""
         if self.needs_format_for(conf):
             batch = self._engine.batch(sync=True)
             self._put_format(batch, conf)

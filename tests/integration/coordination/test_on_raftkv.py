@@ -209,19 +209,19 @@ async def test_a_put_takes_none_for_no_guards(client: AsyncClient) -> None:
     assert (await client.get("unguarded")).mod_revision == put.revision
 
 
-async def test_a_guarded_put_with_options_is_checked_as_a_transaction(client: AsyncClient) -> None:
-    """A guarded put honours `ignore_value` and `prev`, and gives the error that a transaction would give.
-
-    The first put names both a missing key and a missing lease, and the key is checked first.
-    """
+async def test_a_guarded_put_honours_its_options_and_checks_its_guard_first(client: AsyncClient) -> None:
+    """After the release, the lock's lease is gone too. The put must still raise `LockLost`, and not `LeaseNotFound`."""
     async with client.lock("options") as lock:
-        guards = [lock.guard()]
+        guards, lease = [lock.guard()], lock.lease.id
         with pytest.raises(ConditionFailed) as caught:
-            await client.put("options-data", "", lease=404, ignore_value=True, guards=guards)
+            await client.put("options-data", "", ignore_value=True, guards=guards)
         assert caught.value.code == "KEY_NOT_FOUND"
-        await client.put("options-data", "1", guards=guards)
+        await client.put("options-data", "1", lease=lease, guards=guards)
         put = await client.put("options-data", "2", lease=None, prev=True, guards=guards)  # type: ignore[arg-type]
         assert put.previous.value == b"1"
+        assert put.previous.lease == lease
+    with pytest.raises(LockLost):
+        await client.put("options-data", "3", lease=lease, guards=guards)
 
 
 # This program takes a lock with a TTL of 2 s, and waits for a line of input. Then it checks the lock, and writes once

@@ -1,4 +1,4 @@
-"""The dashboard's fallback for etcd and older nodes keeps its list of leases and locks up to date.
+"""The dashboard's fallback for etcd keeps its list of leases and locks up to date.
 
 `follow_leases` yields a new page whenever it has reread something. It learns of changed keys in two ways: by a watch,
 and by polling each lease in turn. The test runs on a real node, with one of the two ways turned off.

@@ -64,15 +64,6 @@ def test_idle_time_on_either_side_is_no_outage() -> None:
     assert story_with(KILL, *writes(9.99, 11), has_load=True)["gap"] == 1010
 
 
-def test_one_revision_is_not_both_the_last_and_the_first_write() -> None:
-    # An older node reports an inherited write as its first one.
-    story = story_with(KILL, *writes(9.99, 10.02, first_revision=7))
-    assert not [text for text in texts(story) if text.startswith("First write")]
-    # A write with a later revision does get such a step.
-    story = story_with(KILL, *writes(9.99, 10.02, first_revision=8))
-    assert len([text for text in texts(story) if text.startswith("First write")]) == 1
-
-
 def test_the_old_leader_may_have_written_more_than_was_reported() -> None:
     story = story_with(KILL, *writes(9.99, 10.05, first_revision=9), NodeEvent(10.02, "b", "inherited_write", 2))
     assert texts(story)[0].endswith("at least revision 7")

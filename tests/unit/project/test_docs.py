@@ -50,8 +50,6 @@ def settings() -> str:
     lines = []
     for each in fields(NodeConfig):
         rule = each.metadata
-        if rule.get("hidden"):
-            continue
         if heading := heading_before.get(each.name):
             lines += ["", f"### {heading}", "", "| Setting | Default | Description |", "|---|---|---|"]
         names = f"`--{each.name.replace('_', '-')}`"

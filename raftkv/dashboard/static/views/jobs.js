@@ -11,7 +11,7 @@ import { Button, Card, Choice, Empty, Facts, Heading, Problem, Staleness } from 
 
 const linkFor = (prefix) => `#jobs/${toAddress(prefix)}`;
 const process = (name) =>
-  html`<div class=${name ? "data" : "muted"}>${name || "a process of an earlier release"}</div>`;
+  html`<div class=${name ? "data" : "muted"}>${name || "an unnamed process"}</div>`;
 
 function nextTime({ nextTime: time, paused, at }) {
   if (time == null) return paused && "none until it is resumed";

@@ -21,7 +21,7 @@ function TimeLeft({ lease, cluster: { at: now, leader } }) {
   `;
 }
 
-/** etcd and older versions of raftkv are polled, which covers only some of their leases. */
+/** etcd is polled, which covers only some of its leases. */
 const PollingLimit = ({ count, shown }) =>
   count > shown && html`<p class="muted">This page covers ${number(shown)} of ${plural(count, "lease")}.</p>`;
 

@@ -75,4 +75,4 @@ def test_a_server_without_the_call_is_named(monkeypatch):
     monkeypatch.setattr(pages, "connect", lambda settings: contextlib.nullcontext(SimpleNamespace(call=call)))
     code, _, error = ask_raftkv("127.0.0.1:1", "ls", "--size")
     assert code == 1
-    assert "--size needs nodes of raftkv 0.6.0 or later" in error
+    assert "--size needs raftkv's nodes" in error

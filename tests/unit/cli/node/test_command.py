@@ -150,7 +150,6 @@ def test_bad_usage_is_code_2_and_starts_nothing(
     [
         ("elction_ms = 5", "unknown key 'elction_ms'; did you mean 'election_ms'?"),
         ("[members]\nx = 1", "unknown key 'members'"),
-        ("lifeline_fd = 3", "unknown key 'lifeline_fd'"),
         ("name = 5", "name must be a string, not 5"),
         ('tick_ms = "fast"', "tick_ms must be a number, not 'fast'"),
         ("tick_ms = true", "tick_ms must be a number, not True"),

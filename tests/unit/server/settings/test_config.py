@@ -118,7 +118,6 @@ WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"quota_backend_bytes": 5}, "quota_backend_bytes", "from 1048576"),
     ({"log_level": "loud"}, "log_level", "debug, info"),
     ({"log_format": "xml"}, "log_format", "auto, console, json"),
-    ({"lifeline_fd": -1}, "lifeline_fd", "from 0"),
 ]
 
 

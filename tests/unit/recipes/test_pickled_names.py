@@ -1,4 +1,4 @@
-"""Programs and pickles of earlier releases still find the recipes under their former module names.
+"""Stored pickles still find the recipes under their former module names.
 
 For example, `raftkv.recipes.queue` is an alias of today's `raftkv.recipes.coordination.queue`.
 """
@@ -11,16 +11,10 @@ import sys
 
 from raftkv import recipes
 
-PROGRAM = """
-import raftkv.recipes.queue
-from raftkv.recipes.saga.steps import Step
-from raftkv.recipes import Item, cache
-assert raftkv.recipes.queue.Item is Item and raftkv.recipes.saga.steps.Step is Step and cache.Cache
-"""
 
-
-def test_imports_by_the_old_names():
-    subprocess.run([sys.executable, "-c", PROGRAM], check=True)
+def test_a_pickle_with_an_old_name_loads_in_a_process_that_has_not_imported_the_recipes():
+    program = r"import pickle; assert pickle.loads(b'craftkv.recipes.saga.steps\nStep\n.').__name__ == 'Step'"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_pickles_with_the_old_names():
