@@ -70,7 +70,6 @@ from raftkv.client.options import (
 )
 from raftkv.client.python311 import defers_repeats
 from raftkv.client.quotas import Quotas
-from raftkv.client.slips import warn_at_caller
 from raftkv.rpc import grpc_library
 from raftkv.rpc.grpc_library import grpc
 
@@ -209,8 +208,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         consistency = url["consistency"] if consistency is None else consistency
         routing = url["routing"] if routing is None else routing
         check_choice("consistency", consistency, CONSISTENCIES)
-        retry = _or_default("retry", retry, DEFAULT_RETRY) if retry else None
-        breaker = _or_default("breaker", breaker, DEFAULT_BREAKER)
+        retry = _checked("retry", retry, Retry) if retry else None
+        breaker = _checked("breaker", breaker, BreakerConfig)
         credentials = credentials_from(user, password)
         # Never send the environment's credentials to explicitly given endpoints.
         if endpoints is None:
@@ -299,7 +298,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         if timeout is not DEFAULT:
             context = replace(context, timeout=timeout_from(timeout, context.timeout))
         if not isinstance(retry, Default):
-            context = replace(context, retry=_or_default("retry", retry, DEFAULT_RETRY) if retry else None)
+            context = replace(context, retry=_checked("retry", retry, Retry) if retry else None)
         if namespace is not None:
             context = replace(context, namespace=Namespace(to_bytes(namespace, "namespace")))
         if consistency is not None:
@@ -335,11 +334,6 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         for name in ("event_hooks", "interceptors"):
             if settings[name]:
                 raise TypeError(f"a client with {name} cannot be pickled; create a client in the process that uses it")
-        # raftkv 0.7.0 lacks these two arguments. Omit them if they have their default values, so that 0.7.0 can still
-        # unpickle the client.
-        for name in ("keepalive_s", "transport"):
-            if settings[name] == getattr(PoolSettings(), name):
-                del settings[name]
         return settings
 
     def __setstate__(self, settings: dict[str, Any]) -> None:
@@ -561,14 +555,12 @@ def settings_from_url(url: str) -> dict[str, Any]:
     return settings
 
 
-def _or_default(field: str, value: _T, default: _T) -> _T:
-    """Return the setting `value`. If it is a plain value such as a number or a dict, warn and return `default` instead.
+def _checked(field: str, value: _T, kind: type[_T]) -> _T:
+    """Return the setting `value`, or raise ConfigError if it is not an instance of `kind`.
 
-    The setting should be an instance of the class of `default`. Without this check, a value of the wrong type would go
-    unnoticed until an attempt of a call fails.
+    Without this check, a value of the wrong type would go unnoticed until an attempt of a call fails.
     """
-    if not isinstance(value, int | float | str | dict | type | None):
+    if isinstance(value, kind):
         return value
-    text = f"raftkv: {field}={value!r} is ignored, because it is not a `raftkv.{type(default).__name__}(...)`"
-    warn_at_caller(text)
-    return default
+    example = "Retry(attempts_max=3)" if kind is Retry else "BreakerConfig(failures_max=3)"
+    raise ConfigError(field, f"must be a `raftkv.{kind.__name__}`, such as `raftkv.{example}`, and not {value!r}")

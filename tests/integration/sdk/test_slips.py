@@ -285,14 +285,16 @@ def test_near_misses_of_a_type_work(sync) -> None:
         sync.cluster.promote(sync.cluster.members()[0])
 
 
-@pytest.mark.parametrize("setting", [{"retry": 3}, {"retry": raftkv.Retry}, {"breaker": None}])
-def test_a_wrong_policy_is_named_before_the_first_failure(setting) -> None:
-    """The constructor warns, at the caller's line. A call to a dead address then fails in the usual way."""
-    with pytest.warns(RuntimeWarning, match="is ignored") as caught:
-        client = Client(f"127.0.0.1:{own_port()}", timeout=0.2, **setting)
-    assert [each.filename for each in caught] == [__file__]
-    with client, pytest.raises(raftkv.Unavailable):
-        client.get("k")
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+@pytest.mark.parametrize(("field", "value"), [("retry", 3), ("retry", raftkv.Retry), ("retry", [1]), ("breaker", None)])
+def test_a_wrong_policy_is_refused_with_an_example_of_a_right_one(kind, field, value) -> None:
+    with pytest.raises(raftkv.ConfigError, match=rf"{field}: must be a `raftkv\.\w+`, such as `raftkv\.\w+\("):
+        kind(f"127.0.0.1:{own_port()}", **{field: value})
+
+
+def test_a_view_refuses_a_number_as_its_retry() -> None:
+    with Client(f"127.0.0.1:{own_port()}") as client, pytest.raises(raftkv.ConfigError, match="attempts_max=3"):
+        client.with_options(retry=3)
 
 
 def test_a_subclass_of_a_task_is_not_taken_for_a_slip(sync) -> None:
