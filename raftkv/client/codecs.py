@@ -8,6 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar, overload
 
 from raftkv.client.read_back import LostPart, changes, losses
 from raftkv.client.slips import UngrantedId
+from raftkv.common.user_text import as_utf8
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -86,7 +87,7 @@ class Json(Generic[T]):
         return data
 
     def loads(self, data: bytes, /) -> T:
-        """Decode a stored value.
+        """Decode a stored value, which may have any encoding that `KeyValue.json` accepts.
 
         Raises:
             ValueError: the data is not JSON, or does not fit the type. The message names the field that does not fit.
@@ -94,7 +95,7 @@ class Json(Generic[T]):
         import msgspec
 
         try:
-            value: T = msgspec.json.decode(data.removeprefix(b"\xef\xbb\xbf"), type=self._type, dec_hook=_to_model)
+            value: T = msgspec.json.decode(as_utf8(data), type=self._type, dec_hook=_to_model)
         except msgspec.DecodeError as error:
             raise ValueError(f"the value does not fit {self!r}: {error}") from error
         return value

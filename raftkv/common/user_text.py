@@ -1,21 +1,20 @@
-"""Tolerant parsing of user-written text: encodings, stray quotes and list separators.
+"""Reads user-written text: files and streams, and settings with stray quotes and list separators.
 
 All user settings and files are read through this module, so that they are interpreted consistently.
 """
 
 from __future__ import annotations
 
+import codecs
+import itertools
 import json
 import os
 import re
 import shlex
-import unicodedata
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-# Matches curly quotes, non-breaking spaces, and the invisible zero-width space.
-_TYPOGRAPHIC = re.compile("[\u00a0\u2018-\u201f\u200b\u202f]")
 _QUOTES = "\"'"
 
 
@@ -67,7 +66,7 @@ def escape_surrogates(text: str) -> str:
 
 
 def read_text(path: Path) -> str:
-    """Read a text file, detecting its encoding and normalizing its line endings.
+    """Read and decode a text file.
 
     Raises:
         OSError: the file cannot be read.
@@ -81,51 +80,46 @@ def read_toml(path: Path) -> dict[str, Any]:
 
     Raises:
         OSError: the file cannot be read.
-        ValueError: the file cannot be decoded or is not valid TOML. The message gives the position, and points out the
-            first typographic quote or space, if any.
+        ValueError: the file cannot be decoded or is not valid TOML. The message gives the position.
     """
     # This import is lazy, because importing tomllib at startup would make every command 2% slower.
     import tomllib
 
-    text = read_text(path)
     try:
-        return tomllib.loads(text)
+        return tomllib.loads(read_text(path))
     except tomllib.TOMLDecodeError as error:
-        hints = [
-            f"; line {line_number} has {unicodedata.name(match[0]).lower()}, typical of web pages and word processors"
-            for line_number, line in enumerate(text.split("\n"), 1)
-            if (match := _TYPOGRAPHIC.search(line))
-        ]
-        raise ValueError(f"it is not valid TOML: {error}{''.join(hints[:1])}") from None
+        raise ValueError(f"it is not valid TOML: {error}") from None
+
+
+def decode(chunks: Iterable[bytes], errors: str = "strict") -> Iterator[str]:
+    """Decode the chunks of a stream in the encoding that `json.loads` would choose for the first chunk.
+
+    That covers UTF-8, with or without a byte-order mark, and UTF-16.
+
+    Raises:
+        ValueError: the stream cannot be decoded. The message gives the line number and suggests a fix.
+    """
+    chunks = iter(chunks)
+    first = next(chunks, b"")
+    line = 1
+    try:
+        for text in codecs.iterdecode(itertools.chain([first], chunks), json.detect_encoding(first), errors):
+            line += text.count("\n")
+            yield text
+    except UnicodeDecodeError as error:
+        line += error.object[: error.start].decode(error.encoding, "replace").count("\n")
+        problem = f"not {error.encoding.upper()} (byte 0x{error.object[error.start]:02x})"
+        raise ValueError(f"line {line}: {problem}; save the file as UTF-8") from None
 
 
 def decode_text(data: bytes) -> str:
-    """Decode UTF-8 or UTF-16 text, removing any byte-order mark and normalizing line endings.
-
-    Raises:
-        ValueError: `data` cannot be decoded. The message gives the line number and suggests a fix.
-    """
-    # `detect_encoding` looks only at the byte-order mark and at zero bytes, and not at JSON syntax.
-    encoding = json.detect_encoding(data)
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        name = "UTF-8" if encoding.startswith("utf-8") else encoding.upper()
-        raise ValueError(
-            f"line {line} is not {name} (byte 0x{data[error.start]:02x}); save the file as UTF-8"
-        ) from None
-    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+    """Decode a whole file as `decode` does."""
+    return "".join(decode([data]))
 
 
 def as_utf8(data: bytes) -> bytes:
-    """Strip the byte-order mark (BOM) from `data`, and convert UTF-16 data to UTF-8.
+    """Return `data` as UTF-8 without a byte-order mark, for a library that reads only that.
 
-    Data without a BOM is returned unchanged, even if it is not valid UTF-8.
-
-    Raises:
-        ValueError: `data` has a UTF-16 BOM but is not valid UTF-16.
+    Data that needs no conversion is neither copied nor checked, so it may be binary. Otherwise this raises as `decode`.
     """
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return decode_text(data).encode()
-    return data.removeprefix(b"\xef\xbb\xbf")
+    return data if json.detect_encoding(data) == "utf-8" else decode_text(data).encode()

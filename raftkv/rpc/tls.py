@@ -44,8 +44,7 @@ def read_pem(source: str | os.PathLike[str] | bytes, marker: bytes) -> bytes:
             raise ValueError(f"cannot read {source_name}: {error.strerror or error}") from None
         except ValueError as error:
             raise ValueError(f"{source_name} is not a valid path: {error}") from None
-        # Convert the file to UTF-8, because PowerShell may have saved it as UTF-16. A failed conversion can be ignored,
-        # because the marker check below then rejects the file.
+        # A failed conversion can be ignored, because the check of the marker below then judges the file.
         with contextlib.suppress(ValueError):
             pem = as_utf8(pem)
     if marker not in pem:

@@ -89,7 +89,7 @@ def read_new_password(name: str, *, interactive: bool) -> str:
     if stdin is not None and stdin.isatty():
         return str(click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=interactive, err=True))
     try:
-        password = decode_text(b"" if stdin is None else stdin.read(STDIN_BYTES_MAX)).partition("\n")[0]
+        password = decode_text(b"" if stdin is None else stdin.read(STDIN_BYTES_MAX)).partition("\n")[0].rstrip("\r")
     except ValueError:
         # Hide the original error, which would reveal a byte of the password.
         raise click.UsageError("the password on stdin is not UTF-8") from None

@@ -1,31 +1,29 @@
-"""Reads JSON input of any size incrementally, and tracks the current line number for error messages.
-
-It accepts the encodings and line endings that `raftkv.common.user_text` accepts.
-"""
+"""Reads JSON input of any size incrementally, and tracks the current line number for error messages."""
 
 from __future__ import annotations
 
-import codecs
-import io
+import itertools
 import json
 import re
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
+from raftkv.common.user_text import decode
+
 CHUNK_BYTES = 1 << 18
 # The number of characters that are buffered ahead of the position. A syntax error this close to the end of the buffer
 # may only mean that a token continues in the next chunk.
 _LOOKAHEAD = 256
-# Byte-order marks count as whitespace, because concatenated files can have them in the middle.
-_SPACE = re.compile("[ \t\n\ufeff]*")
+_SPACE = re.compile("[ \t\r\n]*")
 _DECODER = json.JSONDecoder()
 
 
 class BadInput(Exception):
     """Raised when the input file has an error. The message begins with the line number."""
 
-    def __init__(self, line: int, problem: str) -> None:
-        super().__init__(f"line {line}: {problem}")
+    def __init__(self, line: int | None, problem: str) -> None:
+        """`line` is None if `problem` begins with the line number itself."""
+        super().__init__(problem if line is None else f"line {line}: {problem}")
 
 
 class JsonStream:
@@ -33,17 +31,13 @@ class JsonStream:
 
     def __init__(self, source: BinaryIO) -> None:
         self.line = 1
-        self._source = source
         self._text = ""
         self._position = 0
         self._is_complete = False
         start = source.read(4)
         if start.startswith(b"\x1f\x8b"):
             raise BadInput(1, "the file is compressed; pipe it through `gzip -dc`")
-        self._decoder = io.IncrementalNewlineDecoder(
-            codecs.getincrementaldecoder(json.detect_encoding(start))(), translate=True
-        )
-        self._append(start)
+        self._chunks = decode(itertools.chain([start], iter(lambda: source.read(self._read_bytes()), b"")))
 
     def peek(self) -> str:
         """Skip whitespace and return the next character, or "" at the end."""
@@ -53,7 +47,7 @@ class JsonStream:
             self._advance(space.end())
             if self._is_complete or len(self._text) - self._position >= _LOOKAHEAD:
                 return self._text[self._position : self._position + 1]
-            self._append(self._source.read(CHUNK_BYTES))
+            self._read_more()
 
     def is_at(self, pattern: re.Pattern[str]) -> bool:
         """Skip whitespace, and return whether the next characters match `pattern`, without consuming them."""
@@ -69,7 +63,7 @@ class JsonStream:
                 is_in_string = error.msg.startswith("Unterminated")
                 if self._is_complete or not (is_in_string or error.pos > len(self._text) - _LOOKAHEAD):
                     raise self._syntax_error(error, is_cut=is_in_string or error.pos == len(self._text)) from None
-                self._append(self._source.read(max(CHUNK_BYTES, len(self._text) - self._position)))
+                self._read_more()
             except (ValueError, RecursionError):
                 raise BadInput(self.line, "a number is too long, or values are nested too deeply") from None
             else:
@@ -117,11 +111,13 @@ class JsonStream:
         self.line += self._text.count("\n", self._position, position)
         self._position = position
 
-    def _append(self, data: bytes) -> None:
-        self._text, self._position, self._is_complete = self._text[self._position :], 0, not data
+    def _read_bytes(self) -> int:
+        # The reads grow with an unfinished value, because each of them makes the parser begin that value again.
+        return max(CHUNK_BYTES, len(self._text) - self._position)
+
+    def _read_more(self) -> None:
         try:
-            self._text += self._decoder.decode(data, final=not data)
-        except UnicodeDecodeError as error:
-            before = self._text + error.object[: error.start].decode(error.encoding, "replace")
-            problem = f"not {error.encoding.upper()} (byte 0x{error.object[error.start]:02x}); save the file as UTF-8"
-            raise BadInput(self.line + before.count("\n"), problem) from None
+            text = next(self._chunks, "")
+        except ValueError as error:
+            raise BadInput(None, str(error)) from None
+        self._text, self._position, self._is_complete = self._text[self._position :] + text, 0, not text

@@ -14,11 +14,10 @@ succeed, and the operations to run otherwise. Trailing sections may be omitted. 
 
 from __future__ import annotations
 
-import io
 import re
 import shlex
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, BinaryIO, cast
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
@@ -29,7 +28,7 @@ from raftkv.cli.keys import kv
 from raftkv.cli.keys.guards import commit_guarded, guard_option
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
-from raftkv.common.user_text import as_utf8
+from raftkv.common.user_text import decode
 
 if TYPE_CHECKING:
     from raftkv._pb import kv_pb2
@@ -111,14 +110,15 @@ def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnReques
     Raises:
         click.UsageError: a line is malformed. The message quotes the line.
     """
-    source = cast("BinaryIO", _Utf8Lines(source))
     from raftkv._pb import kv_pb2
+
+    lines = _lines(source)
 
     def read_section(prompt: str) -> Iterator[str]:
         if interactive:
             click.echo(prompt)
-        for line in iter(source.readline, b""):
-            text = argument_text(line.rstrip(b"\r\n"))
+        for line in lines:
+            text = argument_text(line.rstrip("\r").encode(errors="surrogateescape"))
             if not text.strip():
                 return
             yield text
@@ -130,30 +130,16 @@ def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnReques
     )
 
 
-class _Utf8Lines:
-    """Reads lines as UTF-8, and strips any byte-order mark.
-
-    Windows programs may write UTF-16, or UTF-8 with a byte-order mark. UTF-16 input is read and converted all at once.
-    Other input is read line by line, so that interactive use works.
-    """
-
-    def __init__(self, source: BinaryIO) -> None:
-        self._source = source
-        self._is_first_line = True
-
-    def readline(self) -> bytes:
-        line = self._source.readline()
-        if self._is_first_line and line.startswith((b"\xff\xfe", b"\xfe\xff")):
-            try:
-                self._source = io.BytesIO(as_utf8(line + self._source.read()))
-            except ValueError as error:
-                raise click.UsageError(f"malformed transaction: {error}") from None
-            line = self._source.readline()
-        elif self._is_first_line:
-            # `as_utf8` strips a UTF-8 byte-order mark.
-            line = as_utf8(line)
-        self._is_first_line = False
-        return line
+def _lines(source: BinaryIO) -> Iterator[str]:
+    """Yield each line as soon as it has arrived. Bytes that are not UTF-8 are escaped, because keys may be binary."""
+    rest = ""
+    try:
+        for text in decode(source, "surrogateescape"):
+            *lines, rest = (rest + text).split("\n")
+            yield from lines
+    except ValueError as error:
+        raise click.UsageError(f"malformed transaction: {error}") from None
+    yield rest
 
 
 def comparison(line: str) -> kv_pb2.Compare:

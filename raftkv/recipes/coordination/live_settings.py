@@ -22,7 +22,7 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, to_bytes
-from raftkv.common.user_text import decode_text
+from raftkv.common.user_text import as_utf8
 from raftkv.recipes.coordination.following import read_until_success
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.codec import check_decodable
@@ -280,7 +280,7 @@ class LiveSettings(Named, Generic[T]):
 
     async def _load(self, item: KeyValue | None) -> None:
         try:
-            data = b"{}" if item is None else decode_text(item.value).encode()
+            data = b"{}" if item is None else as_utf8(item.value)
             self._latest = (await self._call_user_code(self._codec.loads, data),)
             self._error = None
         except NoThread:

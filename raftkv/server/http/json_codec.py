@@ -16,7 +16,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from raftkv.common.user_text import as_utf8
+from raftkv.common.user_text import decode_text
 
 DEPTH_MAX: Final = 90
 """How deep messages may be nested; protobuf itself stops at 100."""
@@ -41,9 +41,9 @@ class IncompleteJson(InvalidJson):
 
 
 def text_of(body: bytes) -> str:
-    """Decode a request body. Accept UTF-16 and a byte-order mark too, because some editors save files that way."""
+    """Decode a request body, which may come straight from a file."""
     try:
-        return as_utf8(body).decode()
+        return decode_text(body)
     except ValueError:
         raise InvalidJson("the body is not UTF-8") from None
 

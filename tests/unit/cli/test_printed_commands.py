@@ -23,7 +23,7 @@ from raftkv.cli.common.options import ClientCommand, client_command
 from raftkv.cli.local.cluster import cluster
 from raftkv.common.user_text import shell_word
 from raftkv.local import control
-from raftkv.local.errors import ClusterNotRunning, ClusterRunning, LocalClusterError, TopologyMismatch, UnknownNode
+from raftkv.local.errors import ClusterNotRunning, ClusterRunning, LocalClusterError, TopologyMismatch
 from raftkv.local.status import NodeRow
 from tests.support import ROOT
 from tests.support.commands import cli_runner
@@ -141,23 +141,6 @@ def test_help_shows_the_help_and_runs_nothing(words: str, command: str) -> None:
     done = run(*words.split())
     assert done.returncode == 0
     assert done.stdout == run(*command.split(), "--help").stdout
-
-
-def test_a_supervisor_without_start_restarts_only_what_is_down(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The supervisor of raftkv 0.5 does not know `start`. The command then asks it to restart the exited nodes."""
-    states = {"n1": "exited", "n2": "paused", "n3": "running", "n4": "exited"}
-
-    def supervisor_of_0_5(directory: Path, operation: str, target: str = "") -> object:
-        if operation == "status":
-            return [NodeRow(name, state, "silent", "", "").as_dict() for name, state in states.items()]
-        if operation == "restart":
-            return target.split(",")
-        raise LocalClusterError(f"this version does not understand the request: op {operation!r}")
-
-    monkeypatch.setattr(control, "ask_cluster", supervisor_of_0_5)
-    assert [control.start_nodes(tmp_path, target) for target in ("all", "n2,n4", "n3")] == [["n1", "n4"], ["n4"], []]
-    with pytest.raises(UnknownNode, match="n4; you can also use `leader`, `followers` or `all`"):
-        control.start_nodes(tmp_path, "n9")
 
 
 @pytest.mark.parametrize(

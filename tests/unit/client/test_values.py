@@ -28,8 +28,6 @@ def test_a_typed_value_comes_back_as_it_was_and_a_wrong_one_names_its_field():
     item = KeyValue(b"k", Json().dumps(order), 1, 1, 1)
     assert item.json() == {"item": "té", "due": "2026-12-01", "prices": ["1.10"]}
     assert item.decode(Json(Order)) == order
-    # A UTF-8 byte order mark is ignored.
-    assert Json(Order).loads(b"\xef\xbb\xbf" + item.value) == order
     with pytest.raises(ValueError, match="due"):
         Json(Order).loads(b'{"item": "tea", "due": 3, "prices": []}')
     with pytest.raises(TypeError, match="cannot be stored as JSON"):
@@ -101,3 +99,10 @@ def test_handles_say_what_they_are():
     handles += [kind(client, "x") for kind in (blocking.Queue, blocking.Counter, blocking.EventLog, blocking.KeyCache)]
     assert [text for text in map(repr, handles) if "'x'" not in text] == []
     assert [text for text in map(repr, (client.lease(5), client.txn(), Key("x").value)) if "object at" in text] == []
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_json_accepts_the_same_encodings_as_an_item(encoding: str) -> None:
+    item = KeyValue(b"k", '{"name": "Zoë"}'.encode(encoding), 1, 1, 1, 0)
+    assert item.json() == {"name": "Zoë"}
+    assert item.decode(Json(dict[str, str])) == {"name": "Zoë"}

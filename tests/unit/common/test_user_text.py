@@ -6,36 +6,50 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.common.user_text import as_utf8, decode_text, read_env_variable, read_text, read_toml, split_list, unquoted
+from raftkv.common.user_text import (
+    as_utf8,
+    decode,
+    decode_text,
+    read_env_variable,
+    read_toml,
+    split_list,
+    unquoted,
+)
 
 TEXT = 'name = "nö"\nrejoin = true\n'
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_file_reads_the_same_however_it_was_saved(tmp_path: Path, encoding: str, newline: str) -> None:
     file = tmp_path / "file"
     file.write_bytes(TEXT.replace("\n", newline).encode(encoding))
-    assert read_text(file) == TEXT
+    assert read_toml(file) == {"name": "nö", "rejoin": True}
 
 
-def test_an_invisible_character_in_a_toml_file_is_named(tmp_path: Path) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_stream_may_be_cut_within_a_character(encoding: str) -> None:
+    data = TEXT.encode(encoding)
+    chunks = [data[:4], *(bytes([byte]) for byte in data[4:])]
+    assert "".join(decode(chunks)) == TEXT
+
+
+def test_an_error_in_a_toml_file_is_named_with_its_position(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("a = 1\nb\u00a0= 2\n")
-    with pytest.raises(ValueError, match=r"is not valid TOML: .*; line 2 has no-break space"):
-        read_toml(tmp_path / "file")
-    (tmp_path / "file").write_text("a = [\n")
-    with pytest.raises(ValueError, match=r"is not valid TOML: [^;]*$"):
+    with pytest.raises(ValueError, match=r"is not valid TOML: .*line 2, column 2"):
         read_toml(tmp_path / "file")
 
 
 def test_a_code_page_is_named_with_its_line() -> None:
-    with pytest.raises(ValueError, match=r"line 2 is not UTF-8 \(byte 0xf6\); save the file as UTF-8"):
+    with pytest.raises(ValueError, match="line 3: not UTF-8"):
+        list(decode([b"a = 1\n", b"b = 2\nc = '\xf6'"]))
+    with pytest.raises(ValueError, match=r"line 2: not UTF-8 \(byte 0xf6\); save the file as UTF-8"):
         decode_text("a = 1\nb = 'nö'".encode("latin-1"))
-    with pytest.raises(ValueError, match="is not UTF-16"):
+    with pytest.raises(ValueError, match="not UTF-16"):
         decode_text(b"\xff\xfea")
 
 
-def test_bytes_are_changed_only_if_there_is_a_byte_order_mark() -> None:
+def test_bytes_are_changed_only_if_they_need_a_conversion() -> None:
     assert as_utf8("é".encode("utf-16")) == "é".encode()
     assert as_utf8("é".encode("utf-8-sig")) == "é".encode()
     assert as_utf8(b"\xe9\r\n\x00") == b"\xe9\r\n\x00"

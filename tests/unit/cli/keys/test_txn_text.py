@@ -114,7 +114,7 @@ def test_a_malformed_escape_is_a_usage_error(escape: str) -> None:
         (b"\nput k --help", "No such option"),
         (b"\nget k --limit %d" % (1 << 63), "--limit"),
         (b"\nget k --rev %d" % (1 << 63), "--rev"),
-        ("\nput k v".encode("utf-16")[:-1], "line 2 is not UTF-16"),
+        ("\nput k v".encode("utf-16")[:-1], "line 2: not UTF-16"),
     ],
 )
 def test_other_malformed_text_is_a_usage_error(text: bytes, reason: str) -> None:

@@ -59,8 +59,8 @@ def test_flags_win_over_the_environment_over_the_file_over_defaults(started: lis
 
 
 @pytest.mark.parametrize("arguments", [("--data-dir", ""), ("--data-dir=",), ("--config", "node.toml")])
-def test_an_empty_data_dir_is_refused_unless_a_node_has_used_the_folder(started, tmp_path, monkeypatch, arguments):
-    """An empty --data-dir would mean the working directory. That is accepted only if a node's files are there."""
+def test_an_empty_data_dir_is_refused(started, tmp_path, monkeypatch, arguments):
+    """An unset shell variable must not select the working directory."""
     monkeypatch.chdir(tmp_path)
     Path("node.toml").write_text('data-dir = ""')
     result = call("--name", "n1", *arguments)
@@ -68,10 +68,7 @@ def test_an_empty_data_dir_is_refused_unless_a_node_has_used_the_folder(started,
     assert started == []
     assert "'--data-dir': must not be empty" in result.output
     assert call("--name", "n1", "--data-dir", ".").exit_code == 0
-    # Only a node writes a file of this name.
-    Path("log.reached-5").touch()
-    assert call("--name", "n1", *arguments).exit_code == 0
-    assert [config.data_dir for config in started] == [Path(), Path()]
+    assert [config.data_dir for config in started] == [Path()]
 
 
 def test_names_of_etcds_flags_are_understood_but_not_advertised(started: list[NodeConfig], tmp_path: Path) -> None:
