@@ -23,6 +23,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+import psutil
+
 from raftkv.common.own_files import private_file_opener, restrict_folder
 from raftkv.common.private_files import OWNER_ONLY_UMASK
 from raftkv.local import lifeline
@@ -32,8 +34,8 @@ from raftkv.local.faults.channel import FaultChannel
 
 # The polling interval while waiting for a process to exit or pause.
 _POLL_S = 0.005
-_PROC = Path("/proc")
-_HAS_PROC = _PROC.exists()
+# A process is stopped by a signal or by a debugger.
+_STOPPED = (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
 # A node prints usage lines with these beginnings before an error about its settings. `error_output` omits them, because
 # they do not help to explain the error.
 _USAGE_LINES = ("Usage: raftkv node", "Try 'raftkv node")
@@ -190,7 +192,7 @@ class NodeProcess:
 
     def is_stopped(self) -> bool:
         """Return whether the process is stopped by SIGSTOP, from the supervisor or from another process."""
-        return self.alive and (self.paused or self._is_stopped_in_proc())
+        return self.alive and (self.paused or self._status() in _STOPPED)
 
     async def wait_stopped(self, timeout_s: float) -> bool:
         """Wait until SIGSTOP has taken effect, which takes a moment on a busy machine.
@@ -198,35 +200,23 @@ class NodeProcess:
         Return False on timeout, or if the process has exited.
         """
         deadline = time.monotonic() + timeout_s
-        while self.alive and _HAS_PROC and not self._is_stopped_in_proc():
+        while self._status() not in (None, *_STOPPED):
             if time.monotonic() >= deadline:
                 return False
             await asyncio.sleep(_POLL_S)
         return self.alive
 
-    def _is_stopped_in_proc(self) -> bool:
-        try:
-            stat = (_PROC / str(self.pid) / "stat").read_text()
-        except OSError:
-            return False
-        # The state is the field after the command name, which is in parentheses. See proc(5).
-        state = stat.rpartition(")")[2].split()[0]
-        # "T" means stopped by a signal, and "t" means stopped by a debugger.
-        return state in ("T", "t")
+    def _status(self) -> str | None:
+        """Return psutil's status of the process, or None if the process has exited or its status is unavailable."""
+        if (pid := self.pid) is not None:
+            with contextlib.suppress(psutil.Error, OSError):
+                return psutil.Process(pid).status()
+        return None
 
     def rss_bytes(self) -> int | None:
         """Return the resident memory size, or None if the process is not running or the size is unavailable."""
-        pid = self.pid
-        if pid is None:
-            return None
-        with contextlib.suppress(OSError, ValueError, IndexError, ImportError):
-            if _HAS_PROC:
-                resident_pages = int((_PROC / str(pid) / "statm").read_text().split()[1])
-                return resident_pages * os.sysconf("SC_PAGE_SIZE")
-            # Use psutil, because running `ps` would block the event loop and any clients that run on it.
-            import psutil
-
-            with contextlib.suppress(psutil.Error):
+        if (pid := self.pid) is not None:
+            with contextlib.suppress(psutil.Error, OSError):
                 return psutil.Process(pid).memory_info().rss
         return None
 

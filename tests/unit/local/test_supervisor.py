@@ -370,15 +370,14 @@ async def test_a_start_is_cancelled_just_as_a_node_refuses_its_connection(tmp_pa
         await starting
 
 
-def test_memory_is_measured_without_proc_and_without_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without /proc, as on macOS, the supervisor must not run `ps`, which the empty PATH makes impossible.
+def test_memory_is_measured_without_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The supervisor must not run `ps`, which the empty PATH makes impossible.
 
     A command would stall the event loop, and the demo would report that as the time of a failover.
     """
     node = process.NodeProcess("n1", ["sleep", "600"], tmp_path / "log")
     node.start()
     try:
-        monkeypatch.setattr(process, "_HAS_PROC", False)
         monkeypatch.setenv("PATH", "")
         assert node.rss_bytes() is not None
     finally:
