@@ -28,7 +28,7 @@ plugins:
       handlers:
         python:
           options:
-            extensions: [scripts/internals.py]  # leaves out the internals that have public names
+            extensions: [scripts/reference.py]  # selects the names, and hides the constructors that only raftkv calls
             filters: ["!^_", "^__version__$"]
             inherited_members: true
             members_order: source

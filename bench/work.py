@@ -120,7 +120,7 @@ async def count(tool: str, cases: list[str], options: Options, report: Report) -
         command = [*wrapper, sys.executable, "-P", "-m", "raftkv", "node"]
         settings = {"arguments": options.node_argument, "environment": environment, "command": command}
         cluster = await stack.enter_async_context(UnwatchedCluster(options.nodes, directory=directory, **settings))
-        stack.callback(cluster.kill_now)
+        stack.callback(cluster._kill_now)
         driver = stack.enter_context(Driver(*wrapper, wait_for=lockstep.run_until_readable, **environment))
         # The client's threads take turns too: they share a core, and one that is woken waits until the other sleeps.
         os.sched_setaffinity(driver.pid, {max(os.sched_getaffinity(0))})

@@ -1,4 +1,4 @@
-"""Fails if an exported name or a command has no entry in the site that scripts/docs has built, or an internal has."""
+"""Fails if the site that scripts/docs has built lacks a public name or a command, or shows an internal constructor."""
 
 import importlib
 import inspect
@@ -9,21 +9,23 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
-from internals import internals_of
+from reference import BLOCKING_RECIPES, PARTS_OF_A_CLIENT, WITHOUT_CONSTRUCTOR
 
 from raftkv.cli import cli
 
-PAGES = {
-    "raftkv": "client",
-    "raftkv.recipes": "recipes",
-    "raftkv.local": "testing",
-    "raftkv.testing.checkers": "testing",
-}
+MODULES = ("raftkv", "raftkv.recipes", "raftkv.local", "raftkv.testing.checkers")
 
 
-def anchors(page: str) -> set[str]:
-    """Return the ids of a page of the reference."""
-    return set(re.findall(r'\bid="([^"]+)"', Path(f"site/reference/{page}.html").read_text()))
+def public_paths() -> Iterator[str]:
+    """Yield the dotted path of each name that the reference must show."""
+    for module in MODULES:
+        yield from (f"{module}.{name}" for name in importlib.import_module(module).__all__)
+    yield from (f"raftkv.recipes.blocking.{name}" for name in BLOCKING_RECIPES)
+    for path in PARTS_OF_A_CLIENT:
+        members = inspect.getmembers(pkgutil.resolve_name(path))
+        yield from (f"{path}.{name}" for name, _ in members if not name.startswith("_"))
+    for client in ("AsyncClient", "Client"):
+        yield from (f"raftkv.{client}.{name}" for name in ("cluster", "maintenance", "auth", "quotas", "state"))
 
 
 def commands(command: click.Command, path: str) -> Iterator[str]:
@@ -36,14 +38,11 @@ def commands(command: click.Command, path: str) -> Iterator[str]:
                 yield from commands(below, f"{path}-{name}")
 
 
-missing = set(commands(cli, "raftkv")) - anchors("commands")
-shown: set[str] = set()
-for module, page in PAGES.items():
-    exported, present = {f"{module}.{name}" for name in importlib.import_module(module).__all__}, anchors(page)
-    missing |= exported - present
-    for path in exported:
-        if inspect.isclass(cls := pkgutil.resolve_name(path)):
-            shown |= {f"{path}.{name}" for name in internals_of(cls)} & present
-if missing:
+pages = "".join(page.read_text() for page in Path("site/reference").glob("*.html"))
+if missing := {*commands(cli, "raftkv"), *public_paths()} - set(re.findall(r'\bid="([^"]+)"', pages)):
     sys.exit(f"missing from the reference: {', '.join(sorted(missing))}")
-sys.exit(f"internal, but in the reference: {', '.join(sorted(shown))}" if shown else 0)
+# A signature directly follows the heading of its class or function.
+with_signature = re.findall(r'<h\d id="([^"]+)"(?:(?!</h\d>).)*</h\d>\s*<div class="doc-signature', pages, re.DOTALL)
+assert "raftkv.Client" in with_signature, "the signatures have another form now"
+if shown := set(WITHOUT_CONSTRUCTOR) & set(with_signature):
+    sys.exit(f"only raftkv creates these, but the reference shows their constructors: {', '.join(sorted(shown))}")

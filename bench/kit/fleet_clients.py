@@ -62,7 +62,7 @@ class PlainClient:
             ("grpc.default_authority", "127.0.0.1"),
         ]
         if tls:
-            self._channel = grpc.aio.secure_channel(target, tls.credentials(), options)
+            self._channel = grpc.aio.secure_channel(target, tls._grpc_credentials(), options)
         else:
             self._channel = grpc.aio.insecure_channel(target, options)
 

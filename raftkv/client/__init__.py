@@ -24,11 +24,16 @@ if not TYPE_CHECKING:
         if name == "__all__" or (name.isidentifier() and not name.startswith("_")):
             if find_spec(f"{__name__}.{name}") is not None:
                 return import_module(f"{__name__}.{name}")
-            public = import_module(f"{__name__}.public")
-            if name == "__all__" or name in public.__all__:
-                return globals().setdefault(name, getattr(public, name))
+            if name == "__all__":
+                return _public_names()
+            if name in _public_names():
+                return globals().setdefault(name, getattr(import_module(f"{__name__}.public"), name))
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
+def _public_names() -> list[str]:
+    return sorted(name for name in vars(import_module(f"{__name__}.public")) if not name.startswith("_"))
+
+
 def __dir__() -> list[str]:
-    return [*globals().keys() | import_module(f"{__name__}.public").__all__]
+    return [*globals().keys() | _public_names()]

@@ -86,7 +86,7 @@ _T = TypeVar("_T")
 
 
 class Connectivity:
-    """`client.state`: whether the client can reach its cluster.
+    """Says whether the client can reach its cluster. It is available as `client.state`.
 
     The state is CONNECTED while any endpoint is connected, and SUSPENDED while none is. It is LOST if the client is
     closed, has never connected, or has been disconnected for longer than its `lost_after_s` setting.
@@ -169,6 +169,17 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing was sent.
     """
+
+    cluster: Cluster
+    """Shows and changes the members and the leader."""
+    maintenance: Maintenance
+    """Saves snapshots, manages alarms, and hashes or defragments data."""
+    auth: Auth
+    """Manages authentication, users, roles and permissions."""
+    quotas: Quotas
+    """Limits the number of keys and bytes under a prefix."""
+    state: Connectivity
+    """The client's connection state. Read `state.current`, or subscribe with `state.on_change(listener)`."""
 
     def __init__(
         self,

@@ -47,17 +47,17 @@ class DeadlineScope:
     """The state of one `deadline` block.
 
     Attributes:
-        end: the deadline as a `time.monotonic` value. Infinite before the block is entered and after it exits.
-        interrupts: whether SDK calls in this block are cancelled when its deadline or an outer deadline passes.
-        outer: the enclosing block, if any.
-        cancelling_loop: the event loop of an active `async with` block. Such a block cancels its own body when its
+        _ends_at: the deadline as a `time.monotonic` value. Infinite before the block is entered and after it exits.
+        _interrupts: whether SDK calls in this block are cancelled when its deadline or an outer deadline passes.
+        _outer: the enclosing block, if any.
+        _cancelling_loop: the event loop of an active `async with` block. Such a block cancels its own body when its
             deadline or an outer deadline passes. None for a plain `with` block.
     """
 
-    end: float = math.inf
-    interrupts: bool = False
-    outer: DeadlineScope | None = None
-    cancelling_loop: asyncio.AbstractEventLoop | None = None
+    _ends_at: float = math.inf
+    _interrupts: bool = False
+    _outer: DeadlineScope | None = None
+    _cancelling_loop: asyncio.AbstractEventLoop | None = None
 
 
 current_scope: Final[ContextVar[DeadlineScope | None]] = own_variable("raftkv deadline", default=None)
@@ -135,10 +135,10 @@ def cleanup_limit_s() -> float:
     end = math.inf
     cancels = False
     while scope is not None:
-        cancels = cancels or scope.cancelling_loop is loop
+        cancels = cancels or scope._cancelling_loop is loop
         if cancels:
-            end = min(end, scope.end)
-        scope = scope.outer
+            end = min(end, scope._ends_at)
+        scope = scope._outer
     remaining_s = end - time.monotonic()
     # If the deadline has already passed, there is no limit, because a `deadline` block cancels its body only once.
     return remaining_s / 2 if remaining_s > 0 else math.inf
@@ -147,15 +147,15 @@ def cleanup_limit_s() -> float:
 def _remaining_s(scope: DeadlineScope | None, loop: asyncio.AbstractEventLoop) -> float:
     """Return the seconds until the earliest deadline that the SDK call must enforce itself.
 
-    The search goes outwards from `scope`. The first block that has `interrupts` set counts, and so do the blocks around
-    it. The search stops before the first `async with` block that runs in `loop`, because that block already enforces
-    its own deadline and all outer deadlines.
+    The search goes outwards from `scope`. The first block that has `_interrupts` set counts, and so do the blocks
+    around it. The search stops before the first `async with` block that runs in `loop`, because that block already
+    enforces its own deadline and all outer deadlines.
     """
     end = math.inf
     interrupts = False
-    while scope is not None and scope.cancelling_loop is not loop:
-        interrupts = interrupts or scope.interrupts
+    while scope is not None and scope._cancelling_loop is not loop:
+        interrupts = interrupts or scope._interrupts
         if interrupts:
-            end = min(end, scope.end)
-        scope = scope.outer
+            end = min(end, scope._ends_at)
+        scope = scope._outer
     return end - time.monotonic()

@@ -1,190 +1,100 @@
-"""The public names of the SDK, which `raftkv` and `raftkv.client` export."""
+"""The public names of the SDK, which `raftkv` and `raftkv.client` export. Every name in this module is public.
 
-from __future__ import annotations
+The form `X as X` tells type checkers that a name is exported.
+"""
 
-from raftkv.client.auth import AuthStatus, Permission, Role, User
-from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
-from raftkv.client.blocking.client import BlockingCluster, BlockingMaintenance, BlockingTxn, Client
-from raftkv.client.blocking.coordination import (
-    BlockingElection,
-    BlockingLeadership,
-    BlockingLease,
-    BlockingLock,
-    BlockingWatch,
-)
-from raftkv.client.calls.retry import Retry
-from raftkv.client.client import AsyncClient
-from raftkv.client.codecs import Json
-from raftkv.client.connections.breaker import BreakerConfig, BreakerState
-from raftkv.client.connections.events import AttemptFailed, BreakerChanged, ConnectionChanged, LeaderSeen
-from raftkv.client.connections.pool import ClientStats, ConnectionState
-from raftkv.client.connections.tls import TLS
-from raftkv.client.coordination.base_lock import LockState
-from raftkv.client.coordination.election import Election, Leadership
-from raftkv.client.coordination.lease import Lease, LeaseGrant, LeaseInfo, LeaseState
-from raftkv.client.coordination.lock import Lock
-from raftkv.client.coordination.watch import Watch
-from raftkv.client.errors import (
-    AuthError,
-    Closed,
-    Compacted,
-    ConditionFailed,
-    ConfigError,
-    DeadlineExceeded,
-    FutureRevision,
-    InvalidRequest,
-    LeaderChanged,
-    LeaseLost,
-    LeaseNotFound,
-    LockLost,
-    LockTimeout,
-    NoLeader,
-    NoLeaderInTime,
-    NotLeading,
-    OutcomeUnknown,
-    Overloaded,
-    PermissionDenied,
-    QuotaExceeded,
-    RaftkvError,
-    RequestTooLarge,
-    SessionExpired,
-    Unauthenticated,
-    Unavailable,
-)
-from raftkv.client.keys import LeaseArg, Text
-from raftkv.client.maintenance import SnapshotDamaged
-from raftkv.client.options import (
-    DEFAULT,
-    Duration,
-    Timeout,
-    TimeoutArg,
-)
-from raftkv.client.quotas import Quota
-from raftkv.client.results import (
-    Alarm,
-    CompactResult,
-    DeleteResult,
-    EndpointStatus,
-    Event,
-    HashKV,
-    KeyHistory,
-    KeyValue,
-    LostWrites,
-    Member,
-    PutResult,
-    RangeResult,
-    SavedSnapshot,
-    Status,
-    TxnResult,
-    WatchBatch,
-)
-from raftkv.client.txn import (
-    Branches,
-    Comparison,
-    Delete,
-    Get,
-    Guard,
-    Guards,
-    Key,
-    Op,
-    Put,
-    Txn,
-)
-
-__all__ = [
-    "DEFAULT",
-    "TLS",
-    "Alarm",
-    "AsyncClient",
-    "AttemptFailed",
-    "AuthError",
-    "AuthStatus",
-    "BlockingAuth",
-    "BlockingCluster",
-    "BlockingElection",
-    "BlockingLeadership",
-    "BlockingLease",
-    "BlockingLock",
-    "BlockingMaintenance",
-    "BlockingQuotas",
-    "BlockingTxn",
-    "BlockingWatch",
-    "Branches",
-    "BreakerChanged",
-    "BreakerConfig",
-    "BreakerState",
-    "Client",
-    "ClientStats",
-    "Closed",
-    "CompactResult",
-    "Compacted",
-    "Comparison",
-    "ConditionFailed",
-    "ConfigError",
-    "ConnectionChanged",
-    "ConnectionState",
-    "DeadlineExceeded",
-    "Delete",
-    "DeleteResult",
-    "Duration",
-    "Election",
-    "EndpointStatus",
-    "Event",
-    "FutureRevision",
-    "Get",
-    "Guard",
-    "Guards",
-    "HashKV",
-    "InvalidRequest",
-    "Json",
-    "Key",
-    "KeyHistory",
-    "KeyValue",
-    "LeaderChanged",
-    "LeaderSeen",
-    "Leadership",
-    "Lease",
-    "LeaseArg",
-    "LeaseGrant",
-    "LeaseInfo",
-    "LeaseLost",
-    "LeaseNotFound",
-    "LeaseState",
-    "Lock",
-    "LockLost",
-    "LockState",
-    "LockTimeout",
-    "LostWrites",
-    "Member",
-    "NoLeader",
-    "NoLeaderInTime",
-    "NotLeading",
-    "Op",
-    "OutcomeUnknown",
-    "Overloaded",
-    "Permission",
-    "PermissionDenied",
-    "Put",
-    "PutResult",
-    "Quota",
-    "QuotaExceeded",
-    "RaftkvError",
-    "RangeResult",
-    "RequestTooLarge",
-    "Retry",
-    "Role",
-    "SavedSnapshot",
-    "SessionExpired",
-    "SnapshotDamaged",
-    "Status",
-    "Text",
-    "Timeout",
-    "TimeoutArg",
-    "Txn",
-    "TxnResult",
-    "Unauthenticated",
-    "Unavailable",
-    "User",
-    "Watch",
-    "WatchBatch",
-]
+from raftkv.client.auth import AuthStatus as AuthStatus
+from raftkv.client.auth import Permission as Permission
+from raftkv.client.auth import Role as Role
+from raftkv.client.auth import User as User
+from raftkv.client.blocking.access import BlockingAuth as BlockingAuth
+from raftkv.client.blocking.access import BlockingQuotas as BlockingQuotas
+from raftkv.client.blocking.client import BlockingCluster as BlockingCluster
+from raftkv.client.blocking.client import BlockingMaintenance as BlockingMaintenance
+from raftkv.client.blocking.client import BlockingTxn as BlockingTxn
+from raftkv.client.blocking.client import Client as Client
+from raftkv.client.blocking.coordination import BlockingElection as BlockingElection
+from raftkv.client.blocking.coordination import BlockingLeadership as BlockingLeadership
+from raftkv.client.blocking.coordination import BlockingLease as BlockingLease
+from raftkv.client.blocking.coordination import BlockingLock as BlockingLock
+from raftkv.client.blocking.coordination import BlockingWatch as BlockingWatch
+from raftkv.client.calls.retry import Retry as Retry
+from raftkv.client.client import AsyncClient as AsyncClient
+from raftkv.client.codecs import Json as Json
+from raftkv.client.connections.breaker import BreakerConfig as BreakerConfig
+from raftkv.client.connections.breaker import BreakerState as BreakerState
+from raftkv.client.connections.events import AttemptFailed as AttemptFailed
+from raftkv.client.connections.events import BreakerChanged as BreakerChanged
+from raftkv.client.connections.events import ConnectionChanged as ConnectionChanged
+from raftkv.client.connections.events import LeaderSeen as LeaderSeen
+from raftkv.client.connections.pool import ClientStats as ClientStats
+from raftkv.client.connections.pool import ConnectionState as ConnectionState
+from raftkv.client.connections.tls import TLS as TLS
+from raftkv.client.coordination.base_lock import LockState as LockState
+from raftkv.client.coordination.election import Election as Election
+from raftkv.client.coordination.election import Leadership as Leadership
+from raftkv.client.coordination.lease import Lease as Lease
+from raftkv.client.coordination.lease import LeaseGrant as LeaseGrant
+from raftkv.client.coordination.lease import LeaseInfo as LeaseInfo
+from raftkv.client.coordination.lease import LeaseState as LeaseState
+from raftkv.client.coordination.lock import Lock as Lock
+from raftkv.client.coordination.watch import Watch as Watch
+from raftkv.client.errors import AuthError as AuthError
+from raftkv.client.errors import Closed as Closed
+from raftkv.client.errors import Compacted as Compacted
+from raftkv.client.errors import ConditionFailed as ConditionFailed
+from raftkv.client.errors import ConfigError as ConfigError
+from raftkv.client.errors import DeadlineExceeded as DeadlineExceeded
+from raftkv.client.errors import FutureRevision as FutureRevision
+from raftkv.client.errors import InvalidRequest as InvalidRequest
+from raftkv.client.errors import LeaderChanged as LeaderChanged
+from raftkv.client.errors import LeaseLost as LeaseLost
+from raftkv.client.errors import LeaseNotFound as LeaseNotFound
+from raftkv.client.errors import LockLost as LockLost
+from raftkv.client.errors import LockTimeout as LockTimeout
+from raftkv.client.errors import NoLeader as NoLeader
+from raftkv.client.errors import NoLeaderInTime as NoLeaderInTime
+from raftkv.client.errors import NotLeading as NotLeading
+from raftkv.client.errors import OutcomeUnknown as OutcomeUnknown
+from raftkv.client.errors import Overloaded as Overloaded
+from raftkv.client.errors import PermissionDenied as PermissionDenied
+from raftkv.client.errors import QuotaExceeded as QuotaExceeded
+from raftkv.client.errors import RaftkvError as RaftkvError
+from raftkv.client.errors import RequestTooLarge as RequestTooLarge
+from raftkv.client.errors import SessionExpired as SessionExpired
+from raftkv.client.errors import Unauthenticated as Unauthenticated
+from raftkv.client.errors import Unavailable as Unavailable
+from raftkv.client.keys import LeaseArg as LeaseArg
+from raftkv.client.keys import Text as Text
+from raftkv.client.maintenance import SnapshotDamaged as SnapshotDamaged
+from raftkv.client.options import DEFAULT as DEFAULT
+from raftkv.client.options import Duration as Duration
+from raftkv.client.options import Timeout as Timeout
+from raftkv.client.options import TimeoutArg as TimeoutArg
+from raftkv.client.quotas import Quota as Quota
+from raftkv.client.results import Alarm as Alarm
+from raftkv.client.results import CompactResult as CompactResult
+from raftkv.client.results import DeleteResult as DeleteResult
+from raftkv.client.results import EndpointStatus as EndpointStatus
+from raftkv.client.results import Event as Event
+from raftkv.client.results import HashKV as HashKV
+from raftkv.client.results import KeyHistory as KeyHistory
+from raftkv.client.results import KeyValue as KeyValue
+from raftkv.client.results import LostWrites as LostWrites
+from raftkv.client.results import Member as Member
+from raftkv.client.results import PutResult as PutResult
+from raftkv.client.results import RangeResult as RangeResult
+from raftkv.client.results import SavedSnapshot as SavedSnapshot
+from raftkv.client.results import Status as Status
+from raftkv.client.results import TxnResult as TxnResult
+from raftkv.client.results import WatchBatch as WatchBatch
+from raftkv.client.txn import Branches as Branches
+from raftkv.client.txn import Comparison as Comparison
+from raftkv.client.txn import Delete as Delete
+from raftkv.client.txn import Get as Get
+from raftkv.client.txn import Guard as Guard
+from raftkv.client.txn import Guards as Guards
+from raftkv.client.txn import Key as Key
+from raftkv.client.txn import Op as Op
+from raftkv.client.txn import Put as Put
+from raftkv.client.txn import Txn as Txn

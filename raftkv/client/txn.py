@@ -49,7 +49,7 @@ class Comparison:
     def __bool__(self) -> NoReturn:
         raise TypeError("a raftkv.Key comparison has no truth value; pass it to txn().when(...)")
 
-    def to_pb(self, namespace: Namespace) -> kv_pb2.Compare:
+    def _to_pb(self, namespace: Namespace) -> kv_pb2.Compare:
         """Convert to a protobuf message."""
         message = Compare()
         self._fill(message, namespace)
@@ -200,11 +200,11 @@ class Guard:
     token: int
     """The lock's fencing token, which is the create revision of its key."""
 
-    def to_pb(self) -> kv_pb2.Guard:
+    def _to_pb(self) -> kv_pb2.Guard:
         """Convert to an entry for the `guards` field of a request."""
         return kv_pb2.Guard(key=self.key, token=self.token)
 
-    def compare(self) -> kv_pb2.Compare:
+    def _compare(self) -> kv_pb2.Compare:
         """Convert to a transaction condition, which etcd supports too."""
         return Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
 
@@ -276,7 +276,7 @@ class Put:
     ignore_value: bool = False
     ignore_lease: bool = False
 
-    def to_pb(self, namespace: Namespace) -> kv_pb2.PutRequest:
+    def _to_pb(self, namespace: Namespace) -> kv_pb2.PutRequest:
         """Convert to a protobuf message."""
         message = kv_pb2.PutRequest()
         self._fill(message, namespace)
@@ -315,7 +315,7 @@ class Get:
     count_only: bool = False
     revision: int = 0
 
-    def to_pb(self, namespace: Namespace) -> kv_pb2.RangeRequest:
+    def _to_pb(self, namespace: Namespace) -> kv_pb2.RangeRequest:
         """Convert to a protobuf message."""
         message = kv_pb2.RangeRequest()
         self._fill(message, namespace)
@@ -348,7 +348,7 @@ class Delete:
     prev: bool = False
     """Whether to return the deleted key-value pairs."""
 
-    def to_pb(self, namespace: Namespace) -> kv_pb2.DeleteRangeRequest:
+    def _to_pb(self, namespace: Namespace) -> kv_pb2.DeleteRangeRequest:
         """Convert to a protobuf message."""
         message = kv_pb2.DeleteRangeRequest()
         self._fill(message, namespace)
@@ -376,14 +376,14 @@ class Branches:
     then: tuple[Op, ...] = ()
     otherwise: tuple[Op, ...] = ()
 
-    def writes(self) -> bool:
+    def _writes(self) -> bool:
         """Return whether any branch writes. A transaction without writes is a read and is safe to retry."""
         for op in (*self.then, *self.otherwise):
-            if op.writes() if isinstance(op, Branches) else not isinstance(op, Get):
+            if op._writes() if isinstance(op, Branches) else not isinstance(op, Get):
                 return True
         return False
 
-    def to_pb(self, namespace: Namespace) -> kv_pb2.TxnRequest:
+    def _to_pb(self, namespace: Namespace) -> kv_pb2.TxnRequest:
         """Convert to a protobuf message."""
         message = kv_pb2.TxnRequest()
         self._fill(message, namespace)

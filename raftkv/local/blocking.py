@@ -126,7 +126,7 @@ class LocalCluster:
         Args:
             grace_s: the time between SIGTERM and SIGKILL. Defaults to 5 s, or to 0 s if the directory is temporary.
         """
-        if self._loop is None or self._cluster.owner_pid != os.getpid():
+        if self._loop is None or self._cluster._owner_pid != os.getpid():
             return
         try:
             self._run(self._cluster.close(grace_s=grace_s))
@@ -334,10 +334,10 @@ class LocalCluster:
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the background thread's event loop, and return its result."""
-        if self._loop is not None and self._cluster.owner_pid != os.getpid():
+        if self._loop is not None and self._cluster._owner_pid != os.getpid():
             coroutine.close()
             # This is a forked child process, in which the background thread does not exist.
-            raise LocalClusterError(f"this cluster belongs to process {self._cluster.owner_pid}, which started it")
+            raise LocalClusterError(f"this cluster belongs to process {self._cluster._owner_pid}, which started it")
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
             real_time.protect(self._loop)

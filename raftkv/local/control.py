@@ -29,7 +29,7 @@ from raftkv.common import supervisor_record
 from raftkv.common.own_files import remove_if_empty
 from raftkv.local import layout as layouts
 from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClusterError
-from raftkv.local.status import NodeRow
+from raftkv.local.status import NodeRow, row_from_dict
 from raftkv.local.supervisor import AsyncLocalCluster
 
 _LINE_BYTES_MAX = 1 << 20  # maximum request size
@@ -74,7 +74,7 @@ class ControlServer:
         finally:
             os.umask(previous_umask)
         # Record this process and its socket in the state file.
-        self.cluster.announce(str(self._path))
+        self.cluster._announce(str(self._path))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -116,7 +116,7 @@ class ControlServer:
                 request = json.loads(await reader.readline())
                 # "down" requests shutdown, and `confirm_down` responds to it later. During an upgrade, the request goes
                 # to `_execute`, which rejects it.
-                if request["op"] == "down" and not self.cluster.upgrading:
+                if request["op"] == "down" and not self.cluster._upgrading:
                     self.successor = request.get("successor")
                     self._down_clients.append(writer)
                     if not self.down_requested.done():
@@ -142,12 +142,12 @@ class ControlServer:
         if operation == "overview":
             # The overview lists the process states and the injected faults, such as partitions. Unlike "status", it
             # does not contact the nodes.
-            return cluster.overview()
+            return cluster._overview()
         if operation == "faults":
             return [fault.as_dict() for fault in cluster.faults]
         if operation == "cancel-upgrade":
-            return cluster.cancel_upgrade()
-        if cluster.upgrading:
+            return cluster._cancel_upgrade()
+        if cluster._upgrading:
             raise LocalClusterError(
                 f"an upgrade is in progress; wait for it to finish or cancel it with Ctrl-C, then retry `{operation}`"
             )
@@ -247,4 +247,4 @@ def ask_supervisor(supervisor: dict[str, Any], operation: str, *, timeout_s: flo
 
 def fetch_status(directory: Path) -> list[NodeRow]:
     """Return the status of each node of the cluster in `directory`. Raise the same errors as `ask_cluster`."""
-    return [NodeRow.from_dict(row) for row in ask_cluster(directory, "status")]
+    return [row_from_dict(row) for row in ask_cluster(directory, "status")]

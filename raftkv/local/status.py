@@ -86,17 +86,17 @@ class NodeRow:
         """Return the fields as a JSON-serializable dict."""
         return dataclasses.asdict(self)
 
-    @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> NodeRow:
-        """Build a row from the output of `as_dict`. Ignore unknown fields, which newer versions may add."""
-        return cls(**{field.name: values[field.name] for field in dataclasses.fields(cls) if field.name in values})
+
+def row_from_dict(values: Mapping[str, Any]) -> NodeRow:
+    """Build a row from the output of `NodeRow.as_dict`. Ignore unknown fields, which newer versions may add."""
+    return NodeRow(**{field.name: values[field.name] for field in dataclasses.fields(NodeRow) if field.name in values})
 
 
 class Probe:
     """Makes single RPCs to one node, using the SDK's gRPC transport. The benchmarks also use it for etcd nodes."""
 
     def __init__(self, address: str, tls: TLS | None = None) -> None:
-        self._tls: ClientTls | None = None if tls is None else tls.secured()
+        self._tls: ClientTls | None = None if tls is None else tls._secured()
         self.address = address
         self._channel: Channel | None = None
 

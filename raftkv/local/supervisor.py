@@ -152,7 +152,7 @@ class AsyncLocalCluster:
         # The task in which `upgrade` runs.
         self._upgrade_task: asyncio.Task[Any] | None = None
         # Only the process with this pid may stop the nodes. A forked child must not.
-        self.owner_pid = os.getpid()
+        self._owner_pid = os.getpid()
 
     # ---- nodes and addresses ----
 
@@ -235,7 +235,7 @@ class AsyncLocalCluster:
                 return
             except BaseException as error:
                 has_port_conflict = is_new_cluster and isinstance(error, NodeExited) and self._has_port_conflict()
-                self.kill_now()
+                self._kill_now()
                 output = self._processes[error.name].error_output() if isinstance(error, NodeExited) else ()
                 self._release(remove=is_new_cluster)
                 # Retry with new ports only if another process took an automatically chosen port.
@@ -253,17 +253,17 @@ class AsyncLocalCluster:
         Args:
             grace_s: the time between SIGTERM and SIGKILL. Defaults to 5 s, or to 0 s if the directory is temporary.
         """
-        if self.owner_pid != os.getpid():
+        if self._owner_pid != os.getpid():
             return
         # End any running upgrade first, because it would restart the nodes.
-        await self.end_upgrade()
+        await self._end_upgrade()
         try:
-            await self.stop_all(grace_s=(5.0 if self._directory else 0.0) if grace_s is None else grace_s)
+            await self._stop_all(grace_s=(5.0 if self._directory else 0.0) if grace_s is None else grace_s)
         finally:
-            self.kill_now()
+            self._kill_now()
             self._release(remove=self._directory is None)
 
-    async def stop_all(self, *, grace_s: float = 5.0) -> None:
+    async def _stop_all(self, *, grace_s: float = 5.0) -> None:
         """Send SIGTERM to every node, and SIGKILL to those that still run after `grace_s`."""
         running = [process for process in self._processes.values() if process.alive]
         if grace_s > 0:
@@ -274,7 +274,7 @@ class AsyncLocalCluster:
             process.kill()
         await asyncio.gather(*(process.wait_exit(timeout_s=5.0) for process in running))
 
-    def kill_now(self) -> None:
+    def _kill_now(self) -> None:
         """Kill every node and reap it, without an event loop."""
         for process in self._processes.values():
             process.kill_now()
@@ -285,7 +285,7 @@ class AsyncLocalCluster:
         """Return the status of each node. Nodes that do not respond within `timeout_s` get the role "silent"."""
         return self._make_rows(await self._fetch_statuses(timeout_s))
 
-    def overview(self) -> dict[str, list[dict[str, Any]]]:
+    def _overview(self) -> dict[str, list[dict[str, Any]]]:
         """Return the process states and active faults as a JSON-serializable dict with the keys "nodes" and "faults".
 
         Unlike `status`, this makes no RPCs. It is therefore cheap, but reports every node's role as "silent".
@@ -347,7 +347,7 @@ class AsyncLocalCluster:
 
     # ---- signals, restarts, upgrades ----
 
-    async def resolve(self, target: str) -> list[str]:
+    async def _resolve(self, target: str) -> list[str]:
         """Expand a target into a list of node names.
 
         For the targets `leader` and `followers`, this method waits up to 10 s for a leader, because an election may be
@@ -392,13 +392,13 @@ class AsyncLocalCluster:
 
     async def pause(self, target: str) -> list[str]:
         """Send SIGSTOP and return the names of the paused nodes. Their connections stay open but unresponsive."""
-        paused = [name for name in await self.resolve(target) if self._processes[name].pause()]
+        paused = [name for name in await self._resolve(target) if self._processes[name].pause()]
         await asyncio.gather(*(self._processes[name].wait_stopped(timeout_s=5.0) for name in paused))
         return paused
 
     async def resume(self, target: str) -> list[str]:
         """Send SIGCONT and return the names of the signalled nodes."""
-        return [name for name in await self.resolve(target) if self._processes[name].resume()]
+        return [name for name in await self._resolve(target) if self._processes[name].resume()]
 
     async def restart(
         self, target: str, *, wait: bool = True, timeout_s: float = 30.0, command: Sequence[str] | None = None
@@ -417,12 +417,12 @@ class AsyncLocalCluster:
             NodeExited: a node exited during startup. The message includes the last line of its log.
             NotReady: a node did not join in time.
         """
-        names = await self.resolve(target)
+        names = await self._resolve(target)
         for name in names:
             await self._processes[name].end()
         for name in names:
             if command is not None:
-                self._processes[name] = self.new_process(name, command)
+                self._processes[name] = self._new_process(name, command)
             self._probes[name].close()
             await self._processes[name].start_again()
         if wait and self.faults:
@@ -440,7 +440,7 @@ class AsyncLocalCluster:
         # Treat `followers` as `all`, to avoid waiting for a leader. The result is the same, because only nodes that are
         # down get started, and such a node is never the leader.
         words = ["all" if word.strip() == "followers" else word for word in target.split(",")]
-        names = [name for name in await self.resolve(",".join(words)) if not self._processes[name].alive]
+        names = [name for name in await self._resolve(",".join(words)) if not self._processes[name].alive]
 
         # This check is used instead of `wait_healthy`, which would keep waiting while an alarm is active.
         async def have_joined() -> bool:
@@ -490,7 +490,7 @@ class AsyncLocalCluster:
     async def _signal_and_wait(
         self, target: str, send_signal: Callable[[NodeProcess], bool], grace_s: float
     ) -> list[str]:
-        signalled_names = [name for name in await self.resolve(target) if send_signal(self._processes[name])]
+        signalled_names = [name for name in await self._resolve(target) if send_signal(self._processes[name])]
         for name in signalled_names:
             process = self._processes[name]
             if not await process.wait_exit(grace_s):
@@ -517,7 +517,7 @@ class AsyncLocalCluster:
         Raises:
             LocalClusterError: an argument is invalid, or the nodes do not support fault injection.
         """
-        fault = await make_fault(kind, target, amount, self.resolve)
+        fault = await make_fault(kind, target, amount, self._resolve)
         # Only a network fault has `links`, the affected (sender, receiver) pairs. For such a fault, every node must
         # support fault injection, because the first network fault reroutes all peer connections through proxies.
         injector = await self._injector_for(self.names if fault.links else fault.nodes)
@@ -543,7 +543,7 @@ class AsyncLocalCluster:
 
         Data that the nodes wrote to their files during that second is discarded, unless they synced it to disk.
         """
-        names = [name for name in await self.resolve(target) if self._processes[name].alive]
+        names = [name for name in await self._resolve(target) if self._processes[name].alive]
         await (await self._injector_for(names)).cut_power(names)
         return names
 
@@ -582,34 +582,34 @@ class AsyncLocalCluster:
     # ---- for control.py, upgrade.py and takeover.py ----
 
     @property
-    def upgrading(self) -> bool:
+    def _upgrading(self) -> bool:
         """Whether an upgrade is in progress."""
         return self._upgrade_task is not None
 
-    def cancel_upgrade(self) -> bool:
+    def _cancel_upgrade(self) -> bool:
         """Cancel the running upgrade, which triggers a rollback. Return False if no upgrade is running."""
         return self._upgrade_task is not None and self._upgrade_task.cancel()
 
-    async def end_upgrade(self) -> None:
+    async def _end_upgrade(self) -> None:
         """Cancel the running upgrade, if any, and wait for its task to finish."""
         task = self._upgrade_task
         if task is not None and task is not asyncio.current_task():
             task.cancel()
             await asyncio.wait([task])
 
-    def kill_at_exit(self) -> None:
+    def _kill_at_exit(self) -> None:
         """Make sure that the nodes are killed if this process exits without calling `close`."""
-        self.owner_pid = os.getpid()
+        self._owner_pid = os.getpid()
         _clusters_to_kill.add(self)
 
-    def announce(self, socket: str) -> None:
+    def _announce(self, socket: str) -> None:
         """Record this process as the supervisor in the cluster's state file, cluster.json.
 
         `socket` is the path of the control socket on which this process accepts commands.
         """
         self.layout.save(supervisor_record.of_this_process(socket))
 
-    def new_process(self, name: str, command: Sequence[str]) -> NodeProcess:
+    def _new_process(self, name: str, command: Sequence[str]) -> NodeProcess:
         """Create, but do not start, a process that runs the named node with `command`."""
         node = next(node for node in self.layout.nodes if node.name == name)
         # `_arguments` may already contain the TLS flags, because a supervisor that takes over during an upgrade copies
@@ -621,14 +621,14 @@ class AsyncLocalCluster:
             process.fault_channel.settings = self._injector.settings(name)
         return process
 
-    async def replace_process(self, name: str, process: NodeProcess) -> None:
+    async def _replace_process(self, name: str, process: NodeProcess) -> None:
         """Stop a node's process and start `process` on the same data. Do not wait for it to become ready."""
         await self.process(name).end()
         self._probes[name].close()
         self._processes[name] = process
         await process.start_again()
 
-    def probe(self, name: str) -> Probe:
+    def _probe(self, name: str) -> Probe:
         """Return the gRPC client for a node."""
         # This call raises `UnknownNode` for an invalid name.
         self.process(name)
@@ -728,7 +728,7 @@ class AsyncLocalCluster:
             if self._tls is not None:
                 self._layout = dataclasses.replace(self._layout, tls=self._tls)
             for node in self._layout.nodes:
-                self._processes[node.name] = self.new_process(node.name, self._command)
+                self._processes[node.name] = self._new_process(node.name, self._command)
                 self._probes[node.name] = Probe(self._layout.client(node), self.tls)
             # Record this process as the supervisor in the state file.
             self._layout.save(supervisor_record.of_this_process(control_socket=None))
@@ -740,7 +740,7 @@ class AsyncLocalCluster:
                 self._remove_first_start(directory)
             self._release(remove=False)
             raise
-        self.kill_at_exit()
+        self._kill_at_exit()
         return saved_layout is None
 
     def _check_topology(self, saved_layout: Layout) -> None:
@@ -960,7 +960,7 @@ os.register_at_fork(after_in_child=_leave_clusters_to_parent)
 @atexit.register
 def _kill_remaining_nodes() -> None:
     for cluster in list(_clusters_to_kill):
-        cluster.kill_now()
+        cluster._kill_now()
         # Drop the `Probe` objects without closing their connections to the nodes. Those connections belong to an event
         # loop, and end with the process anyway.
         cluster._probes = {}

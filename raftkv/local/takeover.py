@@ -156,7 +156,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
 
         await successor.start()          finds the running nodes
         await successor.upgrade(...)     upgrades them; if that fails, the former supervisor keeps all nodes
-        await successor.take_over()      shuts down the former supervisor
+        await successor.take_over(...)   shuts down the former supervisor
 
     Args:
         directory: the directory of a running cluster.
@@ -205,7 +205,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
             # The nodes that this supervisor starts get the same command-line arguments as the running nodes.
             self._arguments = _common_arguments([status["pid"] for status in node_statuses if status["pid"]])
             self._layout, self._host = layout, layout.host
-            self.kill_at_exit()
+            self._kill_at_exit()
         except BaseException:
             self.release_upgrade_lock()
             raise
@@ -232,7 +232,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
                 return node_statuses, FormerSupervisor(supervisor)
         raise ClusterNotRunning(self._cluster_directory)
 
-    def announce(self, socket: str) -> None:
+    def _announce(self, socket: str) -> None:
         """Add this process and its control socket to the state file.
 
         If the former supervisor is still running, its record stays in the file too.
@@ -240,8 +240,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
         record = supervisor_record.of_this_process(socket)
         self.layout.save(record if self._former is None else _with_successor(self._former_record, record))
 
-    async def take_over(self) -> None:
-        """Replace the former supervisor, which has no nodes left."""
+    async def take_over(self, socket: str) -> None:
+        """Replace the former supervisor, which has no nodes left, and record the control `socket` in the state file."""
         assert self._former is not None
         await self._former.shut_down(successor_pid=os.getpid())
         # `_lock_fd` changes from the upgrade lock to the directory lock. Keep the upgrade lock until the directory lock
@@ -264,11 +264,12 @@ class SuccessorSupervisor(AsyncLocalCluster):
         self._port_reservation = ports.reserve_already_bound(
             [port for node in self.layout.nodes for port in (node.client_port, node.peer_port)]
         )
+        self._announce(socket)
 
     async def close(self, *, grace_s: float | None = None) -> None:
         """Stop the nodes that this supervisor has started, and release ports and files. Safe to call repeatedly."""
         # Cancel any running upgrade, and wait for its rollback.
-        await self.end_upgrade()
+        await self._end_upgrade()
         self._processes = {
             name: process for name, process in self._processes.items() if not isinstance(process, AdoptedProcess)
         }

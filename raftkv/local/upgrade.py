@@ -144,7 +144,7 @@ class Upgrade:
             candidate = max(candidates, key=lambda status: status.commit or 0, default=None)
             if candidate is not None and candidate.member_id is not None:
                 try:
-                    await self._cluster.probe(leader).move_leader(candidate.member_id, _CALL_TIMEOUT_S)
+                    await self._cluster._probe(leader).move_leader(candidate.member_id, _CALL_TIMEOUT_S)
                 except NotAllowed:
                     # Authentication is enabled, and the supervisor has no credentials. The transfer can be skipped,
                     # because the leader also transfers leadership when it shuts down.
@@ -164,9 +164,9 @@ class Upgrade:
 
     async def _upgrade_node(self, name: str) -> None:
         started_at = time.monotonic()
-        replacement = self._cluster.new_process(name, self._command)
+        replacement = self._cluster._new_process(name, self._command)
         self._old_processes[name] = self._cluster.process(name)
-        await self._cluster.replace_process(name, replacement)
+        await self._cluster._replace_process(name, replacement)
         await self._wait_until_serving(name, self._node_timeout_s)
         self._report(UpgradeStep("upgraded", name, time.monotonic() - started_at))
 
@@ -192,7 +192,7 @@ class Upgrade:
             reason = f"{name} has applied {status.applied} of {target_index} entries"
             if (status.applied or 0) >= target_index:
                 try:
-                    return await self._cluster.probe(name).check_write(_CALL_TIMEOUT_S)
+                    return await self._cluster._probe(name).check_write(_CALL_TIMEOUT_S)
                 except NotAllowed:
                     # We have no credentials for the test write. The node has caught up, so treat it as ready.
                     return None
@@ -212,7 +212,7 @@ class Upgrade:
         for name in sorted(names, key=lambda name: name == leader):
             started_at = time.monotonic()
             try:
-                await self._cluster.replace_process(name, self._old_processes[name])
+                await self._cluster._replace_process(name, self._old_processes[name])
                 await self._wait_until_serving(name, max(self._node_timeout_s, ROLL_BACK_TIMEOUT_S))
             except (LocalClusterError, OSError) as error:
                 # Stop here. With this node down, restarting another node could lose quorum.

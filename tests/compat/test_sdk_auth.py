@@ -198,10 +198,10 @@ async def test_writes_a_watch_and_locks_go_on_while_tokens_end(root, settings):
             for _ in range(8):
                 group.create_task(write())
             lease = held._current_acquisition().lease
-            began = lease.confirmed
+            began = lease._confirmed
             # `confirmed` changes with each renewal of the lock's lease, so the loop lasts until a renewal has succeeded
             # too.
-            while lease.confirmed == began:
+            while lease._confirmed == began:
                 await disturb(end_tokens(root, settings["user"]))
                 await disturb(root.auth.grant_permission(settings["user"], "read", "other"))
             is_over = True

@@ -18,7 +18,7 @@ import pytest
 
 import raftkv
 from tests.released import pickles
-from tests.support.released import Release
+from tests.support.released import Release, unpack_once
 
 pytestmark = pytest.mark.slow
 
@@ -53,6 +53,12 @@ def problems(name: str, old: dict) -> Iterator[str]:
         return
     yield from missing(loaded, pickles.example(name, pkgutil.resolve_name(name)), name, set())
     yield from (f"{name}.{field} has changed" for field in old["fields"] if getattr(loaded, field, None) != field)
+
+
+def test_a_pickled_deadline_still_interrupts(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """0.11.0 pickled this setting under another name, and the default would hide its loss from the test below."""
+    program = "import pickle, raftkv.recipes; print(pickle.dumps(raftkv.recipes.deadline(5, interrupt=True)).hex())"
+    assert pickle.loads(bytes.fromhex(unpack_once("0.11.0", tmp_path_factory).run("-c", program)))._interrupts is True
 
 
 def test_pickles_load_with_all_their_fields(version: str, release: Release) -> None:

@@ -67,10 +67,11 @@ def commit_guarded(
     Raises:
         click.ClickException: a lock is no longer held. Nothing was written.
     """
+    from raftkv._pb import kv_pb2
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.for_cli import RoutingPurpose, methods, unwrap_guarded, wrap_in_guards
 
-    guarded = wrap_in_guards(request, [guard.to_pb() for guard in guards])
+    guarded = wrap_in_guards(request, [kv_pb2.Guard(key=guard.key, token=guard.token) for guard in guards])
     if long_task:
         from raftkv.cli.long_calls import write_to_cluster
 

@@ -217,9 +217,7 @@ async def _upgrade_and_supervise(
                 report("error", detail=detail)
             else:
                 # `take_over` ends the old supervisor, which has no nodes left.
-                await successor.take_over()
-                # Record the new control socket in the cluster's state file.
-                successor.announce(control.path)
+                await successor.take_over(control.path)
                 # Make the next `cluster up` use the new code, and delete the cluster's copy of the old code.
                 node_code.make_current(layout.directory, origin)
                 report("done", to=node_code.description, pid=os.getpid())

@@ -67,10 +67,10 @@ def _stopped_nodes_and_faults(directory: Path) -> tuple[list[NodeRow], list[dict
 
     The supervisor reports these without contacting the nodes, so an unresponsive node causes no delay.
     """
-    from raftkv.local.status import NodeRow
+    from raftkv.local.status import row_from_dict
 
     overview = _overview(directory)
-    stopped = [NodeRow.from_dict(node) for node in overview["nodes"] if node["process"] != "running"]
+    stopped = [row_from_dict(node) for node in overview["nodes"] if node["process"] != "running"]
     return stopped, overview.get("faults", [])
 
 

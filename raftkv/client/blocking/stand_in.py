@@ -89,7 +89,7 @@ class _StandIn:
         return [
             each
             for each in self.leases.copy()
-            if each.remaining() and now > each.confirmed + each.ttl_s * OVERDUE_FRACTION
+            if each.remaining() and now > each._confirmed + each.ttl_s * OVERDUE_FRACTION
         ]
 
     def _is_loop_blocked(self) -> bool:
@@ -120,7 +120,7 @@ class _StandIn:
                     if not lease.remaining():
                         copy.let_run_out()
                     elif copy.remaining():
-                        lease.renewed(copy.confirmed, copy.ttl_s)
+                        lease._renewed(copy._confirmed, copy.ttl_s)
         finally:
             for grant in grants:
                 grant.cancel()

@@ -344,11 +344,11 @@ def grpc_channel(address: str, settings: PoolSettings, tls: TLS | None) -> grpc.
         **CHANNEL_OPTIONS,
         "grpc.keepalive_time_ms": int(settings.keepalive_s * 1000),
         "grpc.enable_http_proxy": int(not is_loopback(address)),
-        **(tls.channel_options() if tls else {}),
+        **(tls._channel_options() if tls else {}),
         **dict(settings.channel_options),
     }
     arguments: dict[str, Any] = {"options": list(options.items()), "interceptors": list(settings.interceptors)}
     with creating_channel():
         if tls is None:
             return grpc.aio.insecure_channel(address, **arguments)
-        return grpc.aio.secure_channel(address, tls.credentials(), **arguments)
+        return grpc.aio.secure_channel(address, tls._grpc_credentials(), **arguments)

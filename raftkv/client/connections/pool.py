@@ -254,7 +254,7 @@ class Pool:
             check_grpcio()
             _grpc_pid = os.getpid()
         self._pid = os.getpid()
-        self._rpc_tls = None if self.settings.tls is None else self.settings.tls.secured()
+        self._rpc_tls = None if self.settings.tls is None else self.settings.tls._secured()
         self.loop = loop
         self.view.set_nodes([self.new_endpoint(address) for address in self.addresses])
         self.shutdown.start()

@@ -6,7 +6,7 @@ The files are read when `TLS` is created, so an invalid file is reported immedia
 files that were renewed since then.
 
 A client connects either through `raftkv.rpc`, the project's own gRPC transport, or through the `grpc` library.
-`TLS.secured` is for `raftkv.rpc`. `TLS.credentials` and `TLS.channel_options` are for the `grpc` library.
+`TLS._secured` is for `raftkv.rpc`. `TLS._grpc_credentials` and `TLS._channel_options` are for the `grpc` library.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class TLS:
             if isinstance(source, str | os.PathLike) and Path(source).is_file():
                 self._paths[name] = Path(source).absolute()
 
-    def secured(self) -> ClientTls:
+    def _secured(self) -> ClientTls:
         """Return these settings in the form used by `raftkv.rpc`.
 
         Raises:
@@ -116,14 +116,14 @@ class TLS:
         context.set_alpn_protocols(["h2"])
         return context
 
-    def credentials(self) -> grpc.ChannelCredentials:
+    def _grpc_credentials(self) -> grpc.ChannelCredentials:
         """Return the credentials for a gRPC channel."""
         assert not isinstance(self.ca, str | os.PathLike)
         assert not isinstance(self.cert, str | os.PathLike)
         assert not isinstance(self.key, str | os.PathLike)
         return grpc.ssl_channel_credentials(self.ca, self.key, self.cert)
 
-    def channel_options(self) -> dict[str, str]:
+    def _channel_options(self) -> dict[str, str]:
         """Return the additional gRPC channel options for these settings."""
         return {} if self.server_name is None else {"grpc.ssl_target_name_override": self.server_name}
 

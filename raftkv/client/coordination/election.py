@@ -181,9 +181,9 @@ class Leadership(Lock):
         context = self._context
         budget = TimeoutBudget(timeout_from(timeout, context.timeout))
         while True:
-            # `guard().compare()` is a comparison that holds only while the key that won the election still exists.
+            # `guard()._compare()` is a comparison that holds only while the key that won the election still exists.
             request = kv_pb2.TxnRequest(
-                compare=[contender.guard().compare()],
+                compare=[contender.guard()._compare()],
                 success=[kv_pb2.RequestOp(request_put=put)],
                 failure=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=contender.key, keys_only=True))],
             )
@@ -191,7 +191,7 @@ class Leadership(Lock):
             # keeps such an attempt from overwriting a newer value.
             if not context.pool.view.is_raftkv:
                 unchanged = Key(contender.key).mod_revision <= context.pool.view.highest_revision
-                request.compare.append(unchanged.to_pb(Namespace(b"")))
+                request.compare.append(unchanged._to_pb(Namespace(b"")))
             response = await call_repeatable(context, TXN, request, RoutingPurpose.WRITE, budget)
             if response.succeeded:
                 return

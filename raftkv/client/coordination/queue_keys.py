@@ -102,7 +102,7 @@ async def _still_counts(context: ClientContext, key: _Detached, budget: TimeoutB
         return has_lock_mark(key.lease)
     if evict and any(kv.lease == key.lease for kv in created.kvs):
         delete = kv_pb2.RequestOp(request_delete_range=kv_pb2.DeleteRangeRequest(key=key.key))
-        txn = kv_pb2.TxnRequest(compare=[Guard(key.key, key.create_revision).compare()], success=[delete])
+        txn = kv_pb2.TxnRequest(compare=[Guard(key.key, key.create_revision)._compare()], success=[delete])
         await call_repeatable(context, TXN, txn, RoutingPurpose.WRITE, budget)
     return False
 

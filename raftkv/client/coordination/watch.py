@@ -131,15 +131,15 @@ class Watch:
     ```
     """
 
-    def __init__(self, pool: PoolSlot, feed: WatchStream, limit_s: float | None, progress: bool) -> None:
+    def __init__(self, pool_slot: PoolSlot, feed: WatchStream, limit_s: float | None, progress: bool) -> None:
         """
         Args:
-            pool: the slot that holds the client's connections to the nodes.
+            pool_slot: holds the client's connections to the nodes.
             feed: the stream that will deliver the events. It must be new, because the watch starts it.
             limit_s: seconds to wait for a node to create the watch. None waits forever.
             progress: whether `batches` also yields batches without events.
         """
-        self._pool_slot = pool
+        self._pool_slot = pool_slot
         self._queue = WatchQueue(feed)
         self._key = feed.key
         self._create_timeout_s = limit_s

@@ -87,7 +87,7 @@ class Bulkhead(Named):
         if self._max_waiting is not None:
             # Join the queue of the service's semaphore early, to count its callers. When the loop below acquires that
             # semaphore, it keeps the key that is put here, and with it our place in the queue.
-            queue_prefix = service_semaphore.places
+            queue_prefix = service_semaphore._places
             caller_count = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
             if caller_count > service_semaphore.permits + self._max_waiting:
                 text = f"{self._service!r} has used up its share of {self._name!r} (max_waiting is {self._max_waiting})"
@@ -118,7 +118,7 @@ class _Permit(RecipeLock):
     def _place(self) -> Place | None:
         share = self._bulkhead._share
         may_wait = self._bulkhead._max_waiting != 0
-        return self._place_at(share.places, share.permits) if may_wait else None
+        return self._place_at(share._places, share.permits) if may_wait else None
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         await self._bulkhead._wait_until_acquired(acquisition)

@@ -250,7 +250,7 @@ class Queue(Named):
             return await shield(removal)
 
         try:
-            return await self.obtain(remove, Deadline(timeout))
+            return await self._obtain(remove, Deadline(timeout))
         except asyncio.CancelledError:
             if removal is not None:
                 self._put_back(removal)
@@ -259,14 +259,14 @@ class Queue(Named):
     async def _remove_if_free(self, item: KeyValue) -> Item | None:
         """Remove and return an item. Return None if another consumer has claimed or removed it."""
         exists = Key(item.key).create_revision == item.create_revision
-        is_free = Key(self.claim_of(item.key)).create_revision == 0
+        is_free = Key(self._claim_of(item.key)).create_revision == 0
         ops = (Get(item.key), Delete(item.key), Delete(self._spare_key))
         result = await self._client.commit(Branches(when=(exists, is_free), then=ops))
         if not result.succeeded:
             return None
         read_result = result.results[0]
         assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
-        return self.item(read_result.items[0])
+        return self._item(read_result.items[0])
 
     def _put_back(self, removal: Item | asyncio.Task[Item | None]) -> None:
         """Undo an interrupted `get` in the background. `removal` is the removed item or the task that removes it."""
@@ -296,15 +296,15 @@ class Queue(Named):
         """
         return must_use(Claim(self._client, self, self._name, ttl, owner, timeout))
 
-    def item(self, found: KeyValue) -> Item:
+    def _item(self, found: KeyValue) -> Item:
         """Return the item that is stored in this key."""
         return Item(found.key.removeprefix(self._items_prefix), found.value)
 
-    def claim_of(self, key: bytes) -> bytes:
+    def _claim_of(self, key: bytes) -> bytes:
         """Return the key of the claim on an item."""
         return self._claims_prefix + key.removeprefix(self._items_prefix)
 
-    async def obtain(
+    async def _obtain(
         self,
         attempt: Callable[[KeyValue], Awaitable[T | None]],
         deadline: Deadline,
@@ -343,7 +343,7 @@ class Queue(Named):
             assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
             assert isinstance(items_result, RangeResult), "a Get must return a RangeResult"
             claim_keys = {claim.key for claim in claims_result}
-            free_item = next((item for item in items_result if self.claim_of(item.key) not in claim_keys), None)
+            free_item = next((item for item in items_result if self._claim_of(item.key) not in claim_keys), None)
             if free_item is not None or not items_result.more:
                 return free_item, result.revision
             limit = max(limit * 2, len(claim_keys) + 1)
@@ -513,7 +513,7 @@ class Claim(RecipeLock):
     async def _claim(self, acquisition: RecipeAcquisition, item: KeyValue) -> bool:
         acquisition.raise_if_lost()
         queue = self._queue
-        acquisition.key = queue.claim_of(item.key)
+        acquisition.key = queue._claim_of(item.key)
         # Every claim rewrites the item. Comparing its mod revision therefore keeps a delayed duplicate of our request
         # from succeeding after another consumer's claim has ended.
         exists = Key(item.key).mod_revision == item.mod_revision
@@ -543,7 +543,7 @@ class Claim(RecipeLock):
         keep_while_blocked(self._client, acquisition.lease)
         # Store the create revision of the claim's key in `acquisition.fence`.
         acquisition.record_fencing_token(claim)
-        self._item = self._queue.item(item_result.items[0])
+        self._item = self._queue._item(item_result.items[0])
         self._item_key, self._deliveries = item.key, item_result.items[0].version - 1
         self._next_item_key = next_result.items[0].key if next_result else b""
         return True
@@ -553,7 +553,7 @@ class Claim(RecipeLock):
 
     def _move_to_dead_letters(self, stored: KeyValue | Item) -> tuple[Op, ...]:
         queue = self._queue
-        item = stored if isinstance(stored, Item) else queue.item(stored)
+        item = stored if isinstance(stored, Item) else queue._item(stored)
         LOG.warning("raftkv queue %r: item %r has failed too often, and becomes a dead letter", self._name, item.id)
         return Delete(queue._items_prefix + item.id), Put(queue.dead_letters._items_prefix + item.id, item.value)
 

@@ -76,11 +76,11 @@ class _ReadOrWriteLock(RecipeLock):
     _noun_in_errors = "read-write lock"
 
     def __init__(
-        self, client: AsyncClient, root: bytes, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
+        self, client: AsyncClient, key_prefix: bytes, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
         # The prefix of the keys of all readers and writers.
-        self._key_prefix = root
+        self._key_prefix = key_prefix
 
 
 class ReadLock(_ReadOrWriteLock):

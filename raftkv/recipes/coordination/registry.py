@@ -70,7 +70,7 @@ class Instance:
     address: str
     metadata: Mapping[str, str] = field(default_factory=dict)
 
-    def to_json(self) -> bytes:
+    def _to_json(self) -> bytes:
         """Return the value of the instance's key."""
         return json.dumps({"address": self.address, "metadata": dict(self.metadata)}, sort_keys=True).encode()
 
@@ -256,7 +256,7 @@ class Registration:
                 old_instance.metadata if metadata is None else dict(metadata),
             )
             # Serialize first, so that invalid metadata leaves `_instance` unchanged.
-            value = new_instance.to_json()
+            value = new_instance._to_json()
             self._instance = new_instance
             acquisition = self._acquisition
             if acquisition is None:
@@ -348,7 +348,7 @@ class Registration:
     async def _put(self, acquisition: RecipeAcquisition) -> None:
         """Write the instance's key with the lease of `acquisition`. Raise ConditionFailed if the id is taken."""
         key = Key(self._key)
-        put = Put(self._key, self._instance.to_json(), lease=acquisition.lease.id)
+        put = Put(self._key, self._instance._to_json(), lease=acquisition.lease.id)
         # The mod revision that the key is expected to have. 0 means that the key does not exist.
         expected_revision = 0
         while True:

@@ -89,11 +89,11 @@ class Semaphore(Named):
         return self._permits
 
     @property
-    def places(self) -> bytes:
+    def _places(self) -> bytes:
         """The prefix of the keys of holders and waiters."""
         return self._key_prefix + b"place/"
 
-    async def agree(self, *, before_retry: Callable[[], None] | None = None) -> None:
+    async def _agree(self, *, before_retry: Callable[[], None] | None = None) -> None:
         """Store the number of permits, unless the cluster already has a number.
 
         If the stored number differs and `allow_change` is not set, raise ConfigError. `before_retry` is called after an
@@ -114,7 +114,7 @@ class Semaphore(Named):
     async def holders(self) -> tuple[KeyValue, ...]:
         """Return the keys of the current holders, the oldest first. The value of each key is the holder's `owner`."""
         read_result = await self._client.range(
-            self.places, prefix=True, sort="create", limit=self._permits, serializable=False
+            self._places, prefix=True, sort="create", limit=self._permits, serializable=False
         )
         return read_result.items
 
@@ -148,13 +148,13 @@ class Permit(RecipeLock):
         self._semaphore = semaphore
 
     def _place(self) -> Place:
-        return self._place_at(self._semaphore.places, self._semaphore.permits)
+        return self._place_at(self._semaphore._places, self._semaphore.permits)
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Join the queue, and wait for a permit. `acquisition` holds our lease and our key."""
         semaphore = self._semaphore
-        await semaphore.agree(before_retry=acquisition.raise_if_lost)
-        queue_prefix = semaphore.places
+        await semaphore._agree(before_retry=acquisition.raise_if_lost)
+        queue_prefix = semaphore._places
         permits = semaphore.permits
         # Put our key under `queue_prefix`, and count all keys there, including ours.
         queue_length = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)

@@ -15,7 +15,7 @@ import asyncio
 import math
 import time
 from types import TracebackType
-from typing import Final
+from typing import Any, Final
 
 from raftkv.client import Duration
 from raftkv.client.for_recipes import DeadlineScope, TimeIsUp, check_seconds, current_scope, deadline_error
@@ -66,8 +66,8 @@ def remaining_s() -> float:
     # The search starts at the innermost `deadline` block.
     block = current_scope.get()
     while block is not None:
-        end = min(end, block.end)
-        block = block.outer
+        end = min(end, block._ends_at)
+        block = block._outer
     return end - time.monotonic()
 
 
@@ -99,16 +99,19 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
     """
 
     def __init__(self, seconds: float, *, interrupt: bool = False) -> None:
-        # The SDK's calls find this block through the context variable `current_scope`. They read four attributes, which
-        # are inherited from `DeadlineScope`: `interrupts`, `end` (a `time.monotonic` value), `outer` (the enclosing
-        # block) and `cancelling_loop` (the event loop of an active `async with` block).
-        self.interrupts = interrupt
+        # The SDK's calls find this block through the context variable `current_scope`, and read the attributes that it
+        # inherits from `DeadlineScope`.
+        self._interrupts = interrupt
         self._seconds = seconds
         self._was_entered = False
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # A stored pickle may have the attribute `_interrupts` without its underscore.
+        vars(self).update({"_interrupts" if name == "interrupts" else name: value for name, value in state.items()})
+
     def __call__(self, function: FunctionT) -> FunctionT:
         # Each call of the decorated function runs inside a new block.
-        return wrap_in_context(function, lambda: DeadlineBlock(self._seconds, interrupt=self.interrupts))
+        return wrap_in_context(function, lambda: DeadlineBlock(self._seconds, interrupt=self._interrupts))
 
     def _begin(self) -> None:
         if self._was_entered:
@@ -116,19 +119,19 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
         if min(self._seconds, remaining_s()) <= 0:
             raise deadline_error()
         self._was_entered = True
-        self.end, self.outer = time.monotonic() + self._seconds, current_scope.get()
+        self._ends_at, self._outer = time.monotonic() + self._seconds, current_scope.get()
         current_scope.set(self)
 
     def _end(self, error: BaseException | None) -> None:
         # Lift the deadline for tasks that were started in the block and outlive it.
-        self.end = math.inf
-        self.cancelling_loop = None
-        current_scope.set(self.outer)
+        self._ends_at = math.inf
+        self._cancelling_loop = None
+        current_scope.set(self._outer)
 
     async def __aenter__(self) -> None:
         self._begin()
         # Tell the SDK's calls on this event loop that they need no timer of their own, because this block cancels them.
-        self.cancelling_loop = asyncio.get_running_loop()
+        self._cancelling_loop = asyncio.get_running_loop()
         timeout_s = remaining_s()
         self._timer = time_limits.timeout(None if timeout_s == math.inf else timeout_s)
         await self._timer.__aenter__()

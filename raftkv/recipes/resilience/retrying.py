@@ -120,14 +120,14 @@ class Retrying:
     def __iter__(self) -> Iterator[RetryAttempt]:
         attempt = RetryAttempt(self)
         yield attempt
-        while (wait_s := attempt.advance()) is not None:
+        while (wait_s := attempt._advance()) is not None:
             time.sleep(wait_s)
             yield attempt
 
     async def __aiter__(self) -> AsyncIterator[RetryAttempt]:
         attempt = RetryAttempt(self)
         yield attempt
-        while (wait_s := attempt.advance()) is not None:
+        while (wait_s := attempt._advance()) is not None:
             await asyncio.sleep(wait_s)
             yield attempt
 
@@ -143,7 +143,7 @@ class Retrying:
                 result = await call()
         return result
 
-    def fault_of(self, error: Exception) -> Fault:
+    def _fault_of(self, error: Exception) -> Fault:
         """Describe `error` as a `Fault`, the input of the client's retry logic (`decide_retry`).
 
         The fault's kind only tells `decide_retry` whether to retry: TIMEOUT stands for every retryable error, and
@@ -184,7 +184,7 @@ class RetryAttempt:
         self._deadline = time.monotonic() + min(config.timeout_s, remaining_s())
         self._wait_s: float | None = None
 
-    def advance(self) -> float | None:
+    def _advance(self) -> float | None:
         """Move to the next attempt and return the backoff in seconds. Return None if there is no further attempt."""
         wait_s, self._wait_s = self._wait_s, None
         self.number += wait_s is not None
@@ -200,11 +200,11 @@ class RetryAttempt:
             yield self._config.breaker.call()
 
     def _plan_retry(self, error: BaseException | None) -> bool:
-        """Return whether to retry after `error`. If so, record the backoff for `advance`."""
+        """Return whether to retry after `error`. If so, record the backoff for `_advance`."""
         if not isinstance(error, Exception):
             return False
         wait_s = retry_delay_s(
-            self._config.fault_of(error),
+            self._config._fault_of(error),
             self._config.policy,
             self.number,
             RANDOM.random(),

@@ -100,7 +100,7 @@ async def test_leases_outlive_the_death_of_any_node(etcd: LocalCluster, client: 
         for name in etcd.names:
             etcd.kill(name)
             killed = clock.now()
-            await eventually(lambda since=killed: lease.confirmed > since or lease.lost.is_set())
+            await eventually(lambda since=killed: lease._confirmed > since or lease.lost.is_set())
             await asyncio.to_thread(etcd.restart, name)
             lease.check()
 

@@ -125,7 +125,7 @@ async def test_a_lease_lives_through_the_death_of_every_node(client: AsyncClient
             await asyncio.to_thread(raftkv_cluster.kill, name)
             killed = clock.now()
             # The client must renew the lease while this node is dead.
-            await eventually(lambda since=killed: lease.confirmed > since or lease.lost.is_set())  # type: ignore[misc]
+            await eventually(lambda since=killed: lease._confirmed > since or lease.lost.is_set())  # type: ignore[misc]
             await asyncio.to_thread(raftkv_cluster.restart, name)
         # Once the first TTL is over, only the renewals can have kept the lease.
         await eventually(lambda: clock.now() > began + 10 or lease.lost.is_set())

@@ -24,7 +24,7 @@ def lose_answers(client: AsyncClient) -> None:
         is_wrapped = branches.when and all(
             each.field == "mod_revision" and each.operator == "<" for each in branches.when
         )
-        if branches.writes() and (identity := branches.then[0] if is_wrapped else branches) not in seen:
+        if branches._writes() and (identity := branches.then[0] if is_wrapped else branches) not in seen:
             seen.add(identity)
             raise OutcomeUnknown("the answer was lost")
         return result

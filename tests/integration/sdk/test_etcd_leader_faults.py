@@ -44,7 +44,7 @@ async def network() -> AsyncIterator[ProxiedEtcd]:
             await client.auth.enable()
         # The cluster's supervisor needs new probes, which log in as root.
         for name in cluster.names:
-            cluster.probe(name).close()
+            cluster._probe(name).close()
         with user_added(cluster):
             yield cluster, proxies
 

@@ -64,7 +64,7 @@ class Judge:
     def install(self, patch: pytest.MonkeyPatch) -> None:
         """Begin to observe. Standbys and registrations replace a lost lease without telling their workers."""
         add = LeaseKeepAlive.add
-        end = Lease.end
+        end = Lease._end
 
         def add_and_note(renewer: LeaseKeepAlive, lease: Lease, duty: RevocationDuty) -> None:
             self._renewers[lease.id] = running()
@@ -83,7 +83,7 @@ class Judge:
 
         patch.setattr(pool, "_log_unexpected_event", fail_for_event)
         patch.setattr(LeaseKeepAlive, "add", add_and_note)
-        patch.setattr(Lease, "end", end_and_report)
+        patch.setattr(Lease, "_end", end_and_report)
         handler = logging.Handler(logging.WARNING)
         patch.setattr(handler, "emit", self._on_record)
         patch.setattr(logging.getLogger("raftkv"), "handlers", [handler])

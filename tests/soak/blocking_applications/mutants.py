@@ -31,7 +31,7 @@ def renewals_end_after_a_loss() -> None:
 
     A waiting `take` replaces its lost leases without an error, so only the expiring leases show the bug.
     """
-    end = raftkv.Lease.end
+    end = raftkv.Lease._end
 
     async def hang(*_: object) -> None:
         await asyncio.Event().wait()
@@ -41,7 +41,7 @@ def renewals_end_after_a_loss() -> None:
             LeaseKeepAlive._run_stream = hang
         end(lease, reason)
 
-    raftkv.Lease.end = end_and_hang
+    raftkv.Lease._end = end_and_hang
 
 
 @mutant

@@ -118,7 +118,7 @@ class RealDeployment:
         """Whether exactly the expected members vote, and all of them follow one leader. Fails if one has crashed."""
         for name in self.members:
             self.cluster.process(name).check_alive()
-        if not is_healthy({name: await self.cluster.probe(name).status(2.0) for name in self.members}):
+        if not is_healthy({name: await self.cluster._probe(name).status(2.0) for name in self.members}):
             return False
         with contextlib.suppress(Unavailable):
             members = await self.root.cluster.members()

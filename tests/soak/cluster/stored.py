@@ -34,7 +34,7 @@ async def stop_at_one_index(
     """Stop the members when they have applied the same entries, and return their data directories."""
 
     async def is_level() -> bool:
-        statuses = [await cluster.probe(name).status(2.0) for name in names]
+        statuses = [await cluster._probe(name).status(2.0) for name in names]
         return all(statuses) and len({each.raftAppliedIndex for each in statuses if each}) == 1
 
     directories = {name: cluster.layout.data(name) for name in names}

@@ -39,7 +39,7 @@ def count_traffic(monkeypatch):
 
 def like_tls(patch):
     """Return the options of a client that paces its dials as with TLS, but uses plaintext, as virtual time requires."""
-    patch.setattr(TLS, "secured", lambda _: None)
+    patch.setattr(TLS, "_secured", lambda _: None)
     return {"tls": TLS()}
 
 

@@ -168,7 +168,7 @@ async def test_a_deletion_counts_before_its_reason_is_known(client, other, monke
         await other.delete(held.key)
         await asyncio.sleep(2.1)
 
-    monkeypatch.setattr(Lease, "why_key_is_gone", lambda _: asyncio.sleep(0.25, "late"))
+    monkeypatch.setattr(Lease, "_why_key_is_gone", lambda _: asyncio.sleep(0.25, "late"))
     with pytest.raises(LockLost, match="gone"):
         await run_block(client, "lock", body)
 

@@ -178,7 +178,7 @@ async def test_with_tls_one_handshake_goes_first(virtual, monkeypatch, is_first_
     members = await virtual.start(3)
     sent = count_traffic(monkeypatch)
     # Virtual time has no TLS, so the client only believes that it uses it.
-    monkeypatch.setattr(TLS, "secured", lambda _: None)
+    monkeypatch.setattr(TLS, "_secured", lambda _: None)
     for member in members:
         member.loop.stall(0.1)
     async with AsyncClient([each.config.listen_client for each in members], tls=TLS()) as client:

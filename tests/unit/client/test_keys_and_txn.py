@@ -95,13 +95,13 @@ def test_comparisons_become_etcds():
         ),
     ]
     for comparison, expected in cases:
-        assert comparison.to_pb(namespace) == expected
+        assert comparison._to_pb(namespace) == expected
 
 
 @pytest.mark.parametrize("op", [Put("k", lease=""), Get("k", revision=""), Get("k", limit="")])
 def test_empty_text_is_not_taken_for_zero(op):
     with pytest.raises(TypeError):
-        op.to_pb(Namespace(b""))
+        op._to_pb(Namespace(b""))
 
 
 def test_a_comparison_has_no_truth_value():
@@ -122,10 +122,10 @@ def test_a_comparison_has_no_truth_value():
 
 
 def test_a_transaction_knows_whether_it_writes():
-    assert not Branches(then=(Get("k"),)).writes()
-    assert Branches(otherwise=(Delete("k"),)).writes()
-    assert Branches(then=(Branches(then=(Put("k", "v"),)),)).writes()
-    assert not Branches(then=(Branches(then=(Get("k"),)),)).writes()
+    assert not Branches(then=(Get("k"),))._writes()
+    assert Branches(otherwise=(Delete("k"),))._writes()
+    assert Branches(then=(Branches(then=(Put("k", "v"),)),))._writes()
+    assert not Branches(then=(Branches(then=(Get("k"),)),))._writes()
 
 
 def test_a_nested_transaction_comes_back_typed():
@@ -135,7 +135,7 @@ def test_a_nested_transaction_comes_back_typed():
     outer = (
         TxnBuilder(lambda branches, timeout: branches).when(Key("a").version == 0).then(inner, Delete("b"), Get("c"))
     )
-    request = outer.commit().to_pb(Namespace(b"ns/"))
+    request = outer.commit()._to_pb(Namespace(b"ns/"))
     assert request.success[0].request_txn.success[0].request_put.key == b"ns/a"
     assert request.success[0].request_txn.success[0].request_put.prev_kv
     response = kv_pb2.TxnResponse(succeeded=True)
@@ -182,8 +182,8 @@ def test_a_guarded_transaction_is_answered_as_the_one_inside(conditions):
 
     A transaction with conditions of its own is nested. One without conditions only has its operations copied.
     """
-    request = Branches(conditions, (Put("k", "v"),)).to_pb(Namespace(b""))
-    guarded = wrap_in_guards(request, [Guard(b"lock", 7).to_pb()])
+    request = Branches(conditions, (Put("k", "v"),))._to_pb(Namespace(b""))
+    guarded = wrap_in_guards(request, [Guard(b"lock", 7)._to_pb()])
     assert [(compare.key, compare.create_revision) for compare in guarded.compare] == [(b"lock", 7)]
     response = kv_pb2.TxnResponse(succeeded=True)
     response.header.revision = 9

@@ -6,7 +6,7 @@ is clear, renewals get no response.
 
 The fixture `clock` stops the clock by which the client judges its leases, until the test advances it. The client renews
 a lease after a third of its TTL, and gives a renewal a sixth of the TTL to be confirmed. After half of the TTL without
-a confirmation, the lease is at risk. `lease.confirmed` is the time at which the last confirmed renewal was sent.
+a confirmation, the lease is at risk. `lease._confirmed` is the time at which the last confirmed renewal was sent.
 """
 
 from __future__ import annotations
@@ -181,8 +181,8 @@ async def test_a_lease_survives_if_every_confirmation_arrives_after_its_timeout(
         clock.advance(20)
         await eventually(lambda count=renewal_count: server.count("KeepAlive") == count)
         late_response.set()
-        await eventually(lambda moment=sent_at: lease.confirmed >= moment)
-        assert lease.confirmed == sent_at, "a late response must not confirm the newer renewal"
+        await eventually(lambda moment=sent_at: lease._confirmed >= moment)
+        assert lease._confirmed == sent_at, "a late response must not confirm the newer renewal"
     assert lease.state is LeaseState.HELD
 
 
@@ -218,6 +218,6 @@ async def test_a_renewal_that_a_follower_delays_goes_to_the_leader(fake_etcd: Fa
         clock.advance(20)
         await eventually(lambda: any(follower.count("KeepAlive") for follower in followers))
         clock.advance(11)
-        await eventually(lambda: lease.confirmed == clock.moment)
+        await eventually(lambda: lease._confirmed == clock.moment)
         assert fake_etcd.count("KeepAlive") == 1
         assert sum(follower.count("KeepAlive") for follower in followers) == 1

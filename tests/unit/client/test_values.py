@@ -50,7 +50,7 @@ def test_comparisons_with_equality_mean_what_they_say(value, operand, version, n
 def test_a_lease_that_is_not_granted_is_not_taken_for_none():
     """A put with a lease that has no id yet raises, instead of storing a key that never expires."""
     with pytest.raises(ConfigError, match="not been granted"):
-        Put("k", "v", lease=AsyncClient("127.0.0.1:1").lease(5)).to_pb(Namespace(b""))
+        Put("k", "v", lease=AsyncClient("127.0.0.1:1").lease(5))._to_pb(Namespace(b""))
 
 
 def test_durations_may_be_timedeltas():

@@ -88,8 +88,8 @@ async def test_kill_pause_resume_restart_by_name_list_and_role() -> None:
         assert await cluster.restart("n1,n2") == ["n1", "n2"]
         assert [row.process for row in await cluster.status()] == ["running"] * 3
         assert [row.starts for row in await cluster.status()] == [2, 2, 1]
-        assert await cluster.resolve("followers") == ["n2", "n3"]
-        assert await cluster.resolve("all") == ["n1", "n2", "n3"]
+        assert await cluster._resolve("followers") == ["n2", "n3"]
+        assert await cluster._resolve("all") == ["n1", "n2", "n3"]
         assert await cluster.stop("n3") == ["n3"]
         with pytest.raises(UnknownNode, match="'n9': no such node; the nodes are n1, n2, n3"):
             await cluster.kill("n1,n9")
@@ -128,7 +128,7 @@ async def test_resolve_waits_for_a_leader_while_a_majority_runs(monkeypatch: pyt
             return looks.pop(0)
 
         monkeypatch.setattr(cluster, "leader", leader)
-        assert await cluster.resolve("leader") == ["n2"]
+        assert await cluster._resolve("leader") == ["n2"]
         await cluster.kill("n1,n3")
         looks.append(None)
         with pytest.raises(UnknownNode, match="there is currently no leader"):

@@ -133,9 +133,15 @@ def test_what_the_package_promises_is_in_the_client(name: str) -> None:
         assert f"class {found.__name__}" in inspect.getsource(sys.modules[found.__module__])
 
 
-def test_everything_the_client_offers_is_at_the_top() -> None:
-    client = importlib.import_module("raftkv.client")
-    assert set(raftkv.__all__) == {*client.__all__, "__version__"}
+def test_a_star_import_gives_the_sdk_and_nothing_else() -> None:
+    imported: dict[str, object] = {}
+    exec("from raftkv import *", imported)
+    assert {"AsyncClient", "Client", "DEFAULT", "Txn", "__version__"} <= imported.keys()
+    assert not [name for name in imported if name[0].islower()]
+
+
+def test_importing_a_submodule_by_name_does_not_load_the_sdk() -> None:
+    assert "raftkv.client" not in modules_loaded_by("from raftkv import common")
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:

@@ -36,7 +36,7 @@ class Store:
 
         def create_and_record(lease: Lease, *arguments: Any, **more: Any) -> None:
             create(lease, *arguments, **more)
-            self._handles[lease.chosen] = lease
+            self._handles[lease._chosen] = lease
 
         patch.setattr(Lease, "__init__", create_and_record)
         self.clients: list[AsyncClient] = []
@@ -66,7 +66,7 @@ class Store:
     async def expire(self, lease: Lease) -> None:
         """End a lease as if it had not been renewed. Its holder notices first, before this method waits."""
         lease.let_run_out()
-        await self.end_lease(lease.chosen)
+        await self.end_lease(lease._chosen)
 
     async def change_and_compact_unseen(self, *changes: tuple[str, str | None]) -> None:
         """Put or delete keys, and compact their history, while all clients are disconnected."""
@@ -112,7 +112,7 @@ class CountingClient(AsyncClient):
             _is_in_request.reset(token)
 
     async def commit(self, branches: Branches, **more: Any) -> Any:
-        return await self._once(super().commit, branches.writes(), branches, **more)
+        return await self._once(super().commit, branches._writes(), branches, **more)
 
     async def put(self, *arguments: Any, **more: Any) -> Any:
         return await self._once(super().put, True, *arguments, **more)

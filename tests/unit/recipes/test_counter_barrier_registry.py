@@ -174,7 +174,7 @@ async def test_an_item_claimed_between_read_and_removal_is_not_removed(make: Mak
         jobs: list[object] = []  # noqa: RUF012
 
         async def commit(self, branches: Branches, **more: object) -> TxnResult:  # type: ignore[override]
-            if branches.writes() and not self.jobs:
+            if branches._writes() and not self.jobs:
                 self.jobs.append(await Queue(make(), "q").take().acquire())
             return await super().commit(branches, **more)  # type: ignore[arg-type]
 
@@ -246,7 +246,7 @@ async def test_an_instance_replaces_the_key_of_its_own_lost_lease_but_no_other(m
         lease = store.leases[old]
         # The client must not revoke the old lease, because that would delete the key.
         lease.abandon = lambda: None  # type: ignore[method-assign]
-        lease.end("no renewal was confirmed")
+        lease._end("no renewal was confirmed")
         async with asyncio.timeout(10):
             await registration.lost.wait()
             await registration.registered.wait()

@@ -125,7 +125,7 @@ async def test_a_cancelled_get_puts_its_item_back(client: AsyncClient, other: As
 
     async def cancel_after_removal(branches: Any, **options: Any) -> object:
         result = await commit(branches, **options)
-        if branches.writes():
+        if branches._writes():
             getting.cancel()
             await asyncio.sleep(0.01)
         return result
@@ -163,7 +163,7 @@ async def test_close_right_after_cancelling_a_get_keeps_the_item(client: AsyncCl
 
     async def delay_response(branches: Any, **options: Any) -> object:
         result = await commit(branches, **options)
-        if branches.writes():
+        if branches._writes():
             item_removed.set()
             await deliver_response.wait()
         return result

@@ -194,7 +194,7 @@ async def test_when_the_caller_waits_for_the_store(client: AsyncClient, reason: 
             current_attempt().require(Key("k").version == 0)
         elif reason == "overdue renewal":
             for lease in _worker_leases[client.root].values():
-                lease.lease.confirmed -= 301
+                lease.lease._confirmed -= 301
 
     gate, completed = hold_back_stores(client)
     gate.set()
