@@ -28,7 +28,8 @@ plugins:
       handlers:
         python:
           options:
-            extensions: [scripts/reference.py]  # selects the names, and hides the constructors that only raftkv calls
+            # scripts/reference.py hides constructors, so it runs after those of the dataclasses are generated.
+            extensions: [dataclasses, scripts/reference.py]
             filters: ["!^_", "^__version__$"]
             inherited_members: true
             members_order: source

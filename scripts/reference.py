@@ -44,7 +44,8 @@ class PublicInterface(griffe.Extension):
         pkg.exports = list(raftkv.__all__)
         pkg["recipes.blocking"].exports = list(BLOCKING_RECIPES)
         for path in WITHOUT_CONSTRUCTOR:
-            # An empty constructor also hides an inherited one.
             found = pkg.modules_collection[path]
             cls = found.final_target if found.is_alias else found
-            cls.set_member("__init__", griffe.Function("__init__"))
+            # The reference would otherwise show the constructor of an internal base class.
+            for each in (cls, *cls.mro()):
+                each.members.pop("__init__", None)
