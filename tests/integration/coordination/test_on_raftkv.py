@@ -212,7 +212,7 @@ async def test_a_put_takes_none_for_no_guards(client: AsyncClient) -> None:
 async def test_a_guarded_put_honours_its_options_and_checks_its_guard_first(client: AsyncClient) -> None:
     """After the release, the lock's lease is gone too. The put must still raise `LockLost`, and not `LeaseNotFound`."""
     async with client.lock("options") as lock:
-        guards, lease = [lock.guard()], lock.lease.id
+        guards, lease = [lock.guard()], (await lock.holder()).lease
         with pytest.raises(ConditionFailed) as caught:
             await client.put("options-data", "", ignore_value=True, guards=guards)
         assert caught.value.code == "KEY_NOT_FOUND"

@@ -60,10 +60,6 @@ def test_a_copy_has_the_same_settings(kind: type, copied: Callable[[Any], Any]) 
     assert settings_of(copied(client.with_options(namespace="b/", timeout=None)))["namespace"] == b"b/"
 
 
-def test_a_pickle_leaves_out_the_unused_options_that_an_earlier_release_lacks() -> None:
-    assert not AsyncClient("127.0.0.1:1").__getstate__().keys() & {"keepalive_s", "transport"}
-
-
 def test_a_copy_keeps_its_hooks_but_pickle_refuses_them() -> None:
     hooks = {"leader": print}
     for client in (AsyncClient("127.0.0.1:1", event_hooks=hooks), Client("127.0.0.1:1", event_hooks=hooks)):

@@ -20,7 +20,7 @@ def test_paths_and_bytes_are_the_same(tmp_path: Path) -> None:
     read = TLS(ca=tmp_path / "ca", cert=str(tmp_path / "cert"), key=tmp_path / "key", server_name="n")
     assert read == TLS(ca=CERT, cert=CERT, key=KEY, server_name="n")
     assert (read.ca, read.cert, read.key) == (CERT, CERT, KEY)
-    assert read.channel_options() == {"grpc.ssl_target_name_override": "n"}
+    assert read._channel_options() == {"grpc.ssl_target_name_override": "n"}
     assert TLS()._channel_options() == {}
     assert "PRIVATE" not in repr(read)
 

@@ -50,7 +50,7 @@ async def test_no_data_can_be_removed_while_the_supervisor_changes(
         return take_lock(directory)
 
     monkeypatch.setattr(takeover, "take_lock", take_lock_late)
-    await successor.take_over()
+    await successor.take_over("cluster.sock")
     with pytest.raises(ClusterUnreachable):
         remove_cluster(layout)
     await successor.close()

@@ -324,7 +324,7 @@ async def test_a_loss_cancels_the_body_and_is_raised(kind: str, make: Make, stor
 async def test_a_loss_that_release_has_raised_is_not_raised_again(make: Make, store: Store) -> None:
     async with Semaphore(make(), "x", 1).permit() as held:
         # The last renewal now seems an hour old, so the lease has run out, but nothing has noticed that yet.
-        lease_of(held, store).confirmed -= 3600
+        lease_of(held, store)._confirmed -= 3600
         with pytest.raises(LockLost):
             await held.release()
     assert held.state is LockState.LOST
@@ -405,7 +405,7 @@ async def test_a_cancellation_takes_precedence_over_a_loss_not_noticed_yet(make:
     task = asyncio.create_task(hold())
     await quiet()
     # The last renewal now seems an hour old, so the lease has run out, but nothing has noticed that yet.
-    lease_of(held, store).confirmed -= 3600
+    lease_of(held, store)._confirmed -= 3600
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task

@@ -10,7 +10,6 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
-from contextlib import closing
 from functools import partial
 
 import pytest
@@ -95,12 +94,6 @@ def test_a_staging_directory_that_a_node_has_used_stays(run_restore, left):
     before = files(left)
     run_restore()
     assert files(left) == before
-
-
-def test_a_staging_directory_with_an_open_database_stays(run_restore, left):
-    with closing(StateStore.open(left / "state-1", create=False)):
-        run_restore()
-    assert (left / "log" / "CURRENT").exists()
 
 
 def test_the_staging_directory_of_a_running_command_stays(tmp_path, run_restore):

@@ -73,9 +73,9 @@ async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, c
             cache = Cache(clients[limit], "cache", asyncio.sleep, writer_ttl=TTL_S)
             await stack.enter_async_context(cache.changing("key"))
         # The deadline has passed while the loop is blocked.
-        block.end = 0
+        block._ends_at = 0
         time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
-        block.end = math.inf
+        block._ends_at = math.inf
         # The markers must also stay once the loop runs again.
         for _ in range(200):
             for limit, client in clients.items():

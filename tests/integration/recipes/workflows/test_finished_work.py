@@ -1,7 +1,7 @@
 """Work that is already done is not lost to a deadline, or to a cancellation just before the client closes.
 
 The tests run on three real raftkv nodes, and again on real etcd. All clients of a test share a fresh namespace. Setting
-`block.end = 0` makes a deadline pass at once, after which ordinary calls raise TimeIsUp.
+`block._ends_at = 0` makes a deadline pass at once, after which ordinary calls raise TimeIsUp.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def test_a_job_can_be_marked_done_after_the_deadline(blocking_client: Client) ->
     queue, block = blocking.Queue(blocking_client, "q"), deadline(3600, interrupt=True)
     queue.put("job")
     with block, queue.take() as job:
-        block.end = 0
+        block._ends_at = 0
         job.done(Put("result", "ok"))
     assert queue.size() == 0
     assert blocking_client.get("result").text == "ok"
@@ -31,7 +31,7 @@ def test_a_job_can_be_marked_done_after_the_deadline(blocking_client: Client) ->
 def test_invalidations_are_sent_after_the_deadline(blocking_client: Client) -> None:
     block = deadline(3600, interrupt=True)
     with blocking.Cache(blocking_client, "c", str) as cache, block:
-        block.end = 0
+        block._ends_at = 0
         cache.invalidate("k")
         cache.invalidate_all()
     # Each kind of invalidation has written its key.

@@ -1,6 +1,6 @@
 """SDK calls and recipes that are interrupted by a `deadline` block, a cancellation or a signal.
 
-With `interrupt=True`, a call inside the block raises TimeIsUp when the deadline passes. Setting `block.end = 0` makes
+With `interrupt=True`, a call inside the block raises TimeIsUp when the deadline passes. Setting `block._ends_at = 0` makes
 it pass at once. The tests run on three real raftkv nodes, and again on real etcd. `client`, `other` and
 `blocking_client` share a fresh namespace. A client sends its transactions through `commit`, which some tests wrap.
 """
@@ -101,7 +101,7 @@ async def test_a_step_that_fails_at_the_deadline_keeps_its_attempt(
     block = deadline(3600, interrupt=True)
 
     def expire(_: StepAttempt) -> None:
-        block.end = 0
+        block._ends_at = 0
         time_left()
 
     steps = [Step(expire, attempts=1, external=True)]

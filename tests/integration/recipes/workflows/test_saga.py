@@ -254,7 +254,7 @@ def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(blocking_client: C
     limit = deadline(3600)
 
     def use_up_the_time(_: StepAttempt) -> None:
-        limit.end = 0
+        limit._ends_at = 0
 
     def call(_: StepAttempt) -> None:
         time_left()
