@@ -1,7 +1,7 @@
 """SDK calls and recipes that are interrupted by a `deadline` block, a cancellation or a signal.
 
-With `interrupt=True`, a call inside the block raises TimeIsUp when the deadline passes. Setting `block._ends_at = 0` makes
-it pass at once. The tests run on three real raftkv nodes, and again on real etcd. `client`, `other` and
+With `interrupt=True`, a call inside the block raises TimeIsUp when the deadline passes. Setting `block._ends_at = 0`
+makes it pass at once. The tests run on three real raftkv nodes, and again on real etcd. `client`, `other` and
 `blocking_client` share a fresh namespace. A client sends its transactions through `commit`, which some tests wrap.
 """
 
@@ -63,7 +63,7 @@ def test_keepalives_and_cleanup_ignore_the_deadline(blocking_client: Client) -> 
     with block:
         queue.put("job")
         with blocking_client.lock("l"), queue.take(), blocking_client.lease(3) as lease:
-            block.end, first_expiry = 0, lease.deadline
+            block._ends_at, first_expiry = 0, lease.deadline
             with pytest.raises(TimeIsUp):
                 blocking_client.put("k", "late")
             # The lease is renewed after the deadline.
