@@ -22,8 +22,8 @@ if not TYPE_CHECKING:
         if name == "__all__":
             return __dir__()
         # The SDK's names begin with a capital. Others, such as those of submodules, must not cause it to be imported.
-        if name[:1].isupper() and name in __dir__():
-            return globals().setdefault(name, getattr(importlib.import_module("raftkv.client"), name))
+        if name[:1].isupper() and hasattr(client := importlib.import_module("raftkv.client"), name):
+            return getattr(client, name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

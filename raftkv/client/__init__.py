@@ -32,7 +32,8 @@ if not TYPE_CHECKING:
 
 
 def _public_names() -> list[str]:
-    return sorted(name for name in vars(import_module(f"{__name__}.public")) if not name.startswith("_"))
+    # Requiring a capital also leaves out the names that pytest adds to the modules of a package with a plugin.
+    return sorted(name for name in vars(import_module(f"{__name__}.public")) if name[0].isupper())
 
 
 def __dir__() -> list[str]:

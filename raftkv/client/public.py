@@ -1,4 +1,4 @@
-"""The public names of the SDK, which `raftkv` and `raftkv.client` export. Every name in this module is public.
+"""The public names of the SDK, which `raftkv` and `raftkv.client` export. Each must begin with a capital.
 
 The form `X as X` tells type checkers that a name is exported.
 """
