@@ -348,7 +348,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         return settings
 
     def __setstate__(self, settings: dict[str, Any]) -> None:
-        AsyncClient.__init__(self, **settings)
+        AsyncClient.__init__(self, **without_ignored_policies(settings))
 
     def __copy__(self) -> Self:
         """Return a client with the same settings and its own connections. The copy must be closed separately.
@@ -564,6 +564,17 @@ def settings_from_url(url: str) -> dict[str, Any]:
         except ValueError:
             raise ConfigError("url", f"timeout={settings['timeout']!r} is not a number of seconds") from None
     return settings
+
+
+def without_ignored_policies(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return a pickled client's settings without a `retry` or `breaker` that the constructor would refuse.
+
+    A stored pickle may have such a value, as in `retry=3`, and must still load.
+    """
+    kinds: dict[str, Any] = {"retry": Retry | None, "breaker": BreakerConfig}
+    # A false `retry`, such as 0, means None.
+    settings = {**settings, "retry": settings["retry"] or None}
+    return {name: value for name, value in settings.items() if name not in kinds or isinstance(value, kinds[name])}
 
 
 def _checked(field: str, value: _T, kind: type[_T]) -> _T:

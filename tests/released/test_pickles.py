@@ -61,6 +61,16 @@ def test_a_pickled_deadline_still_interrupts(tmp_path_factory: pytest.TempPathFa
     assert pickle.loads(bytes.fromhex(unpack_once("0.11.0", tmp_path_factory).run("-c", program)))._interrupts is True
 
 
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+def test_a_client_that_was_pickled_with_a_number_as_its_retry_loads(kind: str, tmp_path_factory) -> None:
+    """The constructor refuses these settings, but 0.5.0 accepted and pickled them."""
+    client = f"raftkv.{kind}('127.0.0.1:1', retry=3, breaker=None, namespace='a/')"
+    program = f"import pickle, raftkv; print(pickle.dumps({client}).hex())"
+    settings = pickle.loads(bytes.fromhex(unpack_once("0.5.0", tmp_path_factory).run("-c", program))).__getstate__()
+    assert settings["retry"] == raftkv.Retry()
+    assert settings["namespace"] == b"a/"
+
+
 def test_pickles_load_with_all_their_fields(version: str, release: Release) -> None:
     pickled = json.loads(release.run(pickles.__file__))
     assert {"raftkv.KeyValue", "raftkv.Unavailable", "raftkv.recipes.Instance"} <= pickled.keys()
