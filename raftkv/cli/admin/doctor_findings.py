@@ -21,6 +21,7 @@ from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA, largest_lines
 from raftkv.client.for_cli import conditions_in, is_loopback, version_text
 from raftkv.common.conditions import CONDITIONS, FIRST_START_HINT, NOTES, RECOVER, Condition
 from raftkv.common.host_port import split_host_port
+from raftkv.common.versions import OLDEST_PEER, is_too_old
 
 SEVERITIES = ("critical", "warning", "note")
 # A larger offset between the nodes' clocks is reported. etcd uses the same threshold for its warning.
@@ -165,6 +166,9 @@ def _conditions(survey: Survey) -> Iterator[Finding]:
             if row is ANOTHER_HISTORY or is_result_of_lineage:
                 # `lineage_findings` reports the cause, with the only remedy that helps.
                 continue
+            if row.name in ("no_leader", "member_unreachable", "mixed_versions") and _is_split_by_version(survey):
+                # `_versions` reports the cause.
+                continue
             row = row._replace(remedy=_remedy_in(survey, row, member))
             subject = name if member == status.header.member_id else names.get(member, f"{member:x}")
             if row.name == "mixed_versions":
@@ -265,8 +269,21 @@ def _advertised_exposure(member: Member, answer: Answer) -> str:
     return "; ".join(parts)
 
 
+def _is_split_by_version(survey: Survey) -> bool:
+    """Return whether some nodes run a release that the other nodes refuse as their peer."""
+    return len({is_too_old(status.raftkv_version) for _, status, _ in survey.nodes}) > 1
+
+
 def _versions(survey: Survey) -> Iterator[Finding]:
-    if len(versions := _grouped((name, version_text(status)) for name, status, _ in survey.nodes)) > 1:
+    versions = _grouped((name, version_text(status)) for name, status, _ in survey.nodes)
+    if _is_split_by_version(survey):
+        summary = f"The upgraded members refuse those that run a version before {OLDEST_PEER}."
+        remedy = (
+            "Stop all nodes, and start them with the new version. Alternatively, roll the upgraded nodes back, and "
+            f"upgrade every node to {OLDEST_PEER} first. Do not remove or replace a member."
+        )
+        yield Finding("incompatible_versions", "critical", summary, remedy, details=(_listed(versions),))
+    elif len(versions) > 1:
         yield from_table(CONDITIONS["mixed_versions"], "", _listed(versions))
 
 

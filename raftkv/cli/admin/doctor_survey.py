@@ -136,7 +136,9 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
             asked_at = time.time()
             async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True), node.headers)) as reports:
                 async for report in reports:
-                    clock = report.facts.wall_clock
+                    # A report without facts has the `wall_clock` 0, which is not the node's time.
+                    if not (clock := report.facts.wall_clock):
+                        break
                     offset_s = (clock - time.time(), clock - asked_at)
                     return dataclasses.replace(answer, facts=report.facts, clock_offset_s=offset_s)
     except AuthError:

@@ -21,7 +21,7 @@ from tests.support.clusters import running_cluster
 from tests.support.commands import Terminal, ask_raftkv, run_raftkv
 from tests.support.nodes import Nodes, http
 from tests.support.pseudo_terminal import run_on_terminal
-from tests.support.released import Release
+from tests.support.released import Release, unpack_once
 from tests.support.users import PASSWORD, add_user, cluster_with_auth
 from tests.support.waiting import until
 
@@ -153,6 +153,18 @@ def test_an_unfinished_upgrade(tmp_path: Path, last_release: Release) -> None:
     with running_cluster("raftkv", tmp_path, command=last_release.command) as cluster:
         cluster.local.restart("n1", command=NODE_COMMAND)
         assert finds(cluster.endpoints[0], "mixed_versions", among=True)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("version", ["0.3.0", "0.10.0"])
+def test_an_upgrade_from_a_release_that_is_too_old(tmp_path: Path, tmp_path_factory, version: str) -> None:
+    """Doctor names the cause, instead of advising to check the network, to remove a member or to set a clock."""
+    with running_cluster("raftkv", tmp_path, command=unpack_once(version, tmp_path_factory).command) as cluster:
+        for name in ("n1", "n2"):
+            cluster.local.restart(name, command=NODE_COMMAND, wait=False)
+            found = finds(cluster.endpoints[2], "incompatible_versions", among=True)
+            assert "upgrade every node to 0.11.0 first" in found["incompatible_versions"]["remedy"]
+            assert not found.keys() & {"no_leader", "member_unreachable", "mixed_versions", "clock_offset"}
 
 
 @pytest.mark.full
