@@ -114,7 +114,8 @@ def decode(chunks: Iterable[bytes], errors: str = "strict") -> Iterator[str]:
 
 def decode_text(data: bytes) -> str:
     """Decode a whole file as `decode` does."""
-    return "".join(decode([data]))
+    # Some tools add a second byte-order mark, which would otherwise become an invisible part of a password.
+    return "".join(decode([data])).removeprefix("\ufeff")
 
 
 def as_utf8(data: bytes) -> bytes:

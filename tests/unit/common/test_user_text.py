@@ -34,6 +34,10 @@ def test_a_stream_may_be_cut_within_a_character(encoding: str) -> None:
     assert "".join(decode(chunks)) == TEXT
 
 
+def test_a_second_byte_order_mark_is_no_part_of_the_text() -> None:
+    assert decode_text("\ufeffsecret".encode("utf-8-sig")) == "secret"
+
+
 def test_an_error_in_a_toml_file_is_named_with_its_position(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("a = 1\nb\u00a0= 2\n")
     with pytest.raises(ValueError, match=r"is not valid TOML: .*line 2, column 2"):
