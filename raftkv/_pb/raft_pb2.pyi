@@ -1013,8 +1013,8 @@ Global___SnapshotMeta: _TypeAlias = SnapshotMeta  # noqa: Y015
 
 @_typing.final
 class SnapshotChunk(_message.Message):
-    """From the sender. The first message names the snapshot. After it come its bytes: in their order, or those that the
-    receiver asks for, where both sides can do that (`lists_blocks`, `wants_list`).
+    """From the sender. The first message names the snapshot. After it come the list of its blocks, and the bytes that the
+    receiver asks for.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

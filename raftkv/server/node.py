@@ -187,7 +187,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd) -> int:
     # This list collects the external reasons to stop, such as signals. If the node stops while the list is empty, it
     # has asked for a restart, for example because its state is corrupt.
     stop_requests: list[str] = []
-    stop = _stop_on_signals(config, systemd, stop_requests)
+    stop = _stop_on_signals(systemd, stop_requests)
     opening = asyncio.ensure_future(_open_or_replace_storage(config, environment))
     await asyncio.wait((stop, opening), return_when=asyncio.FIRST_COMPLETED)
     if not opening.done():
@@ -286,8 +286,8 @@ async def _open_storage(config: NodeConfig, environment: Environment) -> NodeSto
     return NodeStorage(config, join_info)
 
 
-def _stop_on_signals(config: NodeConfig, systemd: Systemd, stop_requests: list[str]) -> asyncio.Future[str]:
-    """Install handlers for SIGTERM, SIGINT and the exit of the parent process.
+def _stop_on_signals(systemd: Systemd, stop_requests: list[str]) -> asyncio.Future[str]:
+    """Install handlers for SIGTERM and SIGINT.
 
     Return a future that resolves to the first reason to stop. Every reason is also appended to `stop_requests`.
     """

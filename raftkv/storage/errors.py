@@ -140,12 +140,7 @@ class SnapshotFailed(SafeToLog):
 
 
 class ChunkRefused(SnapshotFailed):
-    """A snapshot chunk was corrupted in transit or arrived out of order.
-
-    Attributes:
-        expected_offset: the offset in bytes from which the sender must continue.
-    """
+    """A snapshot chunk was corrupted in transit or arrived out of order."""
 
     def __init__(self, reason: str, expected_offset: int) -> None:
         super().__init__(f"{reason}; expected offset {expected_offset}")
-        self.expected_offset = expected_offset

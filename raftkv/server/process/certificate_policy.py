@@ -109,8 +109,8 @@ def _common_names(text: str) -> set[str]:
 def _extra_peer_names(config: NodeConfig) -> set[str]:
     """Return the extra names that result from splitting --peer-cert-allowed-cn at spaces and semicolons too.
 
-    Released versions split the list in that way, and an upgrade must not lock a node out. With --peer-cert-exact-cn,
-    there are no extra names.
+    Other lists are split in that way, and a node must not be locked out by it. With --peer-cert-exact-cn, there are no
+    extra names.
     """
     text = config.peer_cert_allowed_cn
     return set() if config.peer_cert_exact_cn else set(split_list(text)) - _common_names(text)

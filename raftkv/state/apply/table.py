@@ -253,8 +253,7 @@ def _count_quotas(batch: Batch, command: UnwrappedCommand) -> Outcome:
 
 def _raise_format_if_restricted(batch: Batch) -> None:
     if batch.auth.users or batch.auth.roles or batch.quotas.prefixes:
-        # The higher format number keeps older raftkv versions, which would ignore permissions and quotas, from opening
-        # the database.
+        # The format number tells `has_had_restrictions`, and must be the same on every replica.
         batch.state_format.raise_to(RESTRICTED_FORMAT)
 
 

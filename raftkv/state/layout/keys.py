@@ -135,13 +135,11 @@ LARGE_ANSWER_ID = struct.Struct(">QQ")  # session id, sequence number
 STATE_FORMAT = 2
 """The format number in the first byte of `m/state`. A node refuses to open a database with an unknown format."""
 RESTRICTED_FORMAT = 3
-"""Replaces STATE_FORMAT once a user, role or quota has been created. Both formats have the same layout. Older raftkv
-versions would ignore permissions and quotas, so the different number keeps them from opening the database.
+"""Replaces STATE_FORMAT once a user, role or quota has been created. Both formats have the same layout.
 """
 ROLLBACK_FORMAT = 4
 """Replaces STATE_FORMAT or RESTRICTED_FORMAT once a REVISION_JUMP has been applied or a member has reported lost
-writes. This keeps older raftkv versions from opening the database, because they would assign different session ids and
-misread the LOST_WRITES alarm.
+writes. The layout is the same.
 """
 UNFINISHED = 0x80
 """A flag in the format byte of the state's header. It is set while the database holds changes beyond its applied index;

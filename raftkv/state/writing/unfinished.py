@@ -2,7 +2,7 @@
 
 Such a command *spills* its changes of keys into the database piece by piece, while readers use a view from before the
 first piece. The applied index and everything else are written last, together. Until then, the state's header has the
-flag `UNFINISHED`, which also keeps older versions of raftkv from opening the database.
+flag `UNFINISHED`.
 
 At a clean stop or after a crash, `undo` reverts the pieces, and the node applies the entries again. `undo` needs no log
 of its own, because each change has a record with its key, and a history entry with the key's previous metadata.
