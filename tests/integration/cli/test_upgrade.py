@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -169,14 +168,15 @@ def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, last_release: Release
 def test_if_a_node_cannot_return_the_others_serve_until_a_working_version_comes(
     terminal: Terminal, last_release: Release, tmp_path: Path
 ) -> None:
-    """pip has replaced the code that an old supervisor's nodes were started from, so it cannot start them again.
+    """The code that the former supervisor's nodes were started from no longer works, so it cannot start them again.
 
     The new program runs the first node, and fails for the second, which then runs with neither version.
     """
-    installed = Release(tmp_path / "installed")
-    subprocess.run(["cp", "-r", last_release.directory, installed.directory], check=True)
-    former = up_by(installed, terminal, "-n", "3")
-    (installed.directory / "raftkv" / "__main__.py").write_text("raise SystemExit('this version is broken')\n")
+    former = up_by(last_release, terminal, "-n", "3")
+    # The nodes run a copy of the code in the cluster's directory.
+    (program,) = (terminal.directory / "code").glob("*/raftkv/__main__.py")
+    working = program.read_bytes()
+    program.write_text("raise SystemExit('this version is broken')\n")
     serves_once = tmp_path / "new"
     serves_once.write_text(f'#!/bin/sh\nmkdir {tmp_path}/once || exit 3\nexec {sys.executable} -m raftkv node "$@"\n')
     serves_once.chmod(0o700)
@@ -187,10 +187,8 @@ def test_if_a_node_cannot_return_the_others_serve_until_a_working_version_comes(
     assert sorted(row["process"] for row in rows) == ["exited", "running", "running"]
     assert terminal.run("put", "still", "there") == "OK\n"
     successor = json.loads((terminal.directory / "cluster.json").read_text())["supervisor"]["successor"]["pid"]
-    # The failed node is up again once a version is installed that serves.
-    (installed.directory / "raftkv" / "__main__.py").write_bytes(
-        (last_release.directory / "raftkv" / "__main__.py").read_bytes()
-    )
+    # The failed node is up again once its code works.
+    program.write_bytes(working)
     terminal.run("cluster", "restart", next(row["name"] for row in rows if row["process"] == "exited"))
     terminal.run("cluster", "upgrade")
     wait_gone([former, successor])

@@ -86,7 +86,7 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
         FULL,
         admission_checks.hello(),
         admission_checks.hello(21, admission_checks.OTHER, leader=2),
-        admission_checks.hello(lineage=None),
+        admission_checks.hello(lineage=Lineage()),
     )
     for number in range(len(_CHECK_ARGUMENTS)):
         for hello in (*hellos, admission_checks.hello(committed=FULL.committed, term_starts=FULL.term_starts)):
