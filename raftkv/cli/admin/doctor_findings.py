@@ -21,7 +21,7 @@ from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA, largest_lines
 from raftkv.client.for_cli import conditions_in, is_loopback, version_text
 from raftkv.common.conditions import CONDITIONS, FIRST_START_HINT, NOTES, RECOVER, Condition
 from raftkv.common.host_port import split_host_port
-from raftkv.common.versions import OLDEST_PEER, is_too_old
+from raftkv.common.versions import OLDEST_PEER, is_too_old, refuses_old_peers
 
 SEVERITIES = ("critical", "warning", "note")
 # A larger offset between the nodes' clocks is reported. etcd uses the same threshold for its warning.
@@ -271,7 +271,8 @@ def _advertised_exposure(member: Member, answer: Answer) -> str:
 
 def _is_split_by_version(survey: Survey) -> bool:
     """Return whether some nodes run a release that the other nodes refuse as their peer."""
-    return len({is_too_old(status.raftkv_version) for _, status, _ in survey.nodes}) > 1
+    versions = [status.raftkv_version for _, status, _ in survey.nodes]
+    return any(map(is_too_old, versions)) and any(map(refuses_old_peers, versions))
 
 
 def _versions(survey: Survey) -> Iterator[Finding]:

@@ -168,6 +168,14 @@ def test_an_upgrade_from_a_release_that_is_too_old(tmp_path: Path, tmp_path_fact
 
 
 @pytest.mark.full
+def test_the_way_through_the_oldest_accepted_release_is_an_ordinary_upgrade(tmp_path: Path, tmp_path_factory) -> None:
+    """Older clusters are told to upgrade through 0.11.0, which accepts their nodes."""
+    with running_cluster("raftkv", tmp_path, command=unpack_once("0.10.0", tmp_path_factory).command) as cluster:
+        cluster.local.restart("n1", command=unpack_once("0.11.0", tmp_path_factory).command)
+        assert "incompatible_versions" not in finds(cluster.endpoints[0], "mixed_versions", among=True)
+
+
+@pytest.mark.full
 def test_only_root_sees_everything_even_without_a_quorum(tmp_path: Path) -> None:
     """Without root's login, doctor notes what it could not check. With it, doctor checks everything.
 
