@@ -101,9 +101,12 @@ def decode(chunks: Iterable[bytes], errors: str = "strict") -> Iterator[str]:
     """
     chunks = iter(chunks)
     first = next(chunks, b"")
+    texts = codecs.iterdecode(itertools.chain([first], chunks), json.detect_encoding(first), errors)
     line = 1
     try:
-        for text in codecs.iterdecode(itertools.chain([first], chunks), json.detect_encoding(first), errors):
+        # Some tools add a second byte-order mark, which would otherwise become an invisible part of a password.
+        start = next(texts, "").removeprefix("\ufeff")
+        for text in filter(None, itertools.chain([start], texts)):
             line += text.count("\n")
             yield text
     except UnicodeDecodeError as error:
@@ -114,8 +117,7 @@ def decode(chunks: Iterable[bytes], errors: str = "strict") -> Iterator[str]:
 
 def decode_text(data: bytes) -> str:
     """Decode a whole file as `decode` does."""
-    # Some tools add a second byte-order mark, which would otherwise become an invisible part of a password.
-    return "".join(decode([data])).removeprefix("\ufeff")
+    return "".join(decode([data]))
 
 
 def as_utf8(data: bytes) -> bytes:

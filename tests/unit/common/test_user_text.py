@@ -34,8 +34,11 @@ def test_a_stream_may_be_cut_within_a_character(encoding: str) -> None:
     assert "".join(decode(chunks)) == TEXT
 
 
-def test_a_second_byte_order_mark_is_no_part_of_the_text() -> None:
-    assert decode_text("\ufeffsecret".encode("utf-8-sig")) == "secret"
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_second_byte_order_mark_is_no_part_of_the_text(encoding: str) -> None:
+    data = "\ufeffsec\ufeffret".encode(encoding)
+    assert decode_text(data) == "sec\ufeffret"
+    assert list(decode([data[:4], *(bytes([byte]) for byte in data[4:])])) == list("sec\ufeffret")
 
 
 def test_an_error_in_a_toml_file_is_named_with_its_position(tmp_path: Path) -> None:
