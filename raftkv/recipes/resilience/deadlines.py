@@ -64,10 +64,10 @@ def remaining_s() -> float:
     """Return the seconds until the earliest enclosing deadline: infinite without one, negative once it has passed."""
     end = math.inf
     # The search starts at the innermost `deadline` block.
-    block = current_scope.get()
-    while block is not None:
-        end = min(end, block._ends_at)
-        block = block._outer
+    scope = current_scope.get()
+    while scope is not None:
+        end = min(end, scope._ends_at)
+        scope = scope._outer
     return end - time.monotonic()
 
 

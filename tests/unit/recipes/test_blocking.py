@@ -39,4 +39,4 @@ def test_recipes_use_no_private_member_of_a_client_or_lock() -> None:
     sources = [path.read_text(encoding="utf-8") for path in Path(recipes.__file__).parent.rglob("*.py")]
     # The search is meaningful only if it has found the recipes' modules.
     assert len(sources) > 50
-    assert re.findall(r"(?:client|loop_thread|lease|(?<!b)lock|locks\.pop\(\))\._[a-z]\w*", "".join(sources)) == []
+    assert re.findall(r"(?:client|loop_thread|lease|lock|locks\.pop\(\))\._[a-z]\w*", "".join(sources)) == []
