@@ -33,7 +33,6 @@ RIVAL_REDIALS = 10
 LEADERLESS_ELECTIONS = 5
 """After this many election timeouts without a leader, a node suggests remedies such as `raftkv recover`."""
 
-
 _NO_GREETING = Greeting()
 
 
@@ -658,12 +657,13 @@ class AdmissionCheck:
 
     def _rivals_with_data(self) -> list[Greeting]:
         """Return the greetings of the peers of other lineages that may have data which this node's lineage lacks."""
+        # A peer that is too old may not state whether it has data.
         return [
             greeting
             for greeting, _, is_related in self._rivals.values()
             if is_related
             and not greeting.lineage.is_superseded
-            and (greeting.has_data or greeting.lineage.origin not in (0, self.lineage.origin))
+            and (greeting.has_data or greeting.is_too_old or greeting.lineage.origin not in (0, self.lineage.origin))
         ]
 
     def _must_not_form(self) -> bool:

@@ -33,7 +33,7 @@ import raftkv
 from raftkv.common.versions import is_too_old
 from raftkv.raft.types import DirectoryIdentity, EntryMark, Promise, TermStart
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, GreetingVerdict
-from raftkv.replica.admission.lineage import Lineage
+from raftkv.replica.admission.lineage import LEGACY, Lineage
 from raftkv.rpc.call import CallStatus
 
 BLANK = "blank"
@@ -69,6 +69,10 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
         ValueError: a header is malformed. The message names it.
     """
     cluster_id, *_ = _parse(headers, "raftkv-cluster", 1)
+    is_old = is_too_old(headers.get("raftkv-version", ""))
+    if is_old and "raftkv-history" not in headers:
+        # The peer is refused. It must still be heard, so that no second cluster is formed beside its data.
+        return Greeting(cluster_id=cluster_id, is_too_old=True, lineage=LEGACY)
     directory_id, *previous_ids = _parse(headers, "raftkv-store", 1)
     blank = headers.get("raftkv-log", BLANK) == BLANK
     term, last, *_ = (0, 0) if blank else _parse(headers, "raftkv-log", 2)
@@ -80,7 +84,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
     return Greeting(
         cluster_id=cluster_id,
         address=headers.get("raftkv-address", ""),
-        is_too_old=is_too_old(headers.get("raftkv-version", "")),
+        is_too_old=is_old,
         level=_parse(headers, "raftkv-level", 1)[0],
         directory=DirectoryIdentity(directory_id, origins=tuple(previous_ids)),
         term=term,

@@ -9,11 +9,10 @@ import grpc
 import structlog
 
 from raftkv._pb import raft_pb2
-from raftkv.common.versions import is_too_old
 from raftkv.raft.messages import Heartbeat
 from raftkv.raft.types import NodeId
 from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
-from raftkv.replica.admission.greeting import TOO_OLD, Greeting, GreetingRefusal
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.peers import codec
@@ -199,9 +198,6 @@ class PeerService:
         try:
             greeting = from_headers(headers)
         except ValueError as error:
-            # The oldest releases send only some of the headers, and their operators need the remedy too.
-            if is_too_old(headers.get("raftkv-version", "")):
-                raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, TOO_OLD) from None
             raise CallStatus(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from None
         if receiver != self._node_id:
             reason = (

@@ -263,7 +263,7 @@ def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Oper
 
 
 def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Path, release_0_2: Release) -> None:
-    """The restored n1 runs today's code, and n2 and n3 run version 0.2. They keep their data, and n1 refuses them."""
+    """The restored n1 runs today's code, and n2 and n3 run version 0.2. They keep their data, and n1 serves nothing."""
     with OperatedNodes(tmp_path) as site:
         site.command = release_0_2.command
         site.up(*site.names)
@@ -282,3 +282,4 @@ def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Pat
         site.wait_logged("n1", "stream_refused")
         assert "a version of raftkv before 0.11.0" in site.log("n1")
         assert site.term("n2") < TERM_JUMP
+        site.assert_serves_nothing("n1")
