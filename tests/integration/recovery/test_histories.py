@@ -28,7 +28,7 @@ import raftkv
 from raftkv.storage.set_aside import mark
 from tests.support.nodes import Nodes, wait_replaceable
 from tests.support.operated import OperatedNodes, lose_a_write, roll_back_volume, snapshot_volume
-from tests.support.released import Release
+from tests.support.released import Release, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
@@ -283,3 +283,30 @@ def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Pat
         assert "a version of raftkv before 0.11.0" in site.log("n1")
         assert site.term("n2") < TERM_JUMP
         site.assert_serves_nothing("n1")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+def test_empty_founders_form_no_second_cluster_after_meeting_a_survivor_that_is_too_old(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, version: str
+) -> None:
+    """n1 and n2 lose their disks and return with today's code. They still wait while n3 is down for its upgrade."""
+    with OperatedNodes(tmp_path) as site:
+        site.command = unpack_once(version, tmp_path_factory).command
+        site.up(*site.names)
+        site.put("n1", "k", "old")
+        site.get("n3", "k")
+        if version != "0.1.0":
+            # The members then have each other's data directories on record.
+            site.wait_healthy(*site.names)
+        site.down("n1", "n2")
+        site.command = Nodes.command
+        for name in ("n1", "n2"):
+            shutil.rmtree(tmp_path / name)
+            site.up(name)
+            site.wait_logged(name, "a version of raftkv before 0.11.0")
+        site.down("n3")
+        # The timeout is longer than the time for which a silent peer of another lineage delays a bootstrap.
+        with raftkv.Client(site.client["n1"], timeout=10) as client, pytest.raises(raftkv.RaftkvError):
+            client.put("k", "second")
+        assert "no state yet" in str(site.call("n1", "maintenance/status")["errors"])
