@@ -73,8 +73,8 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
     if is_old and "raftkv-history" not in headers:
         # The peer is refused. It must still be heard, so that no second cluster is formed beside its data.
         # Only a peer that registers data directories, and has none on record for this node, can be a fellow founder.
-        is_formed = "raftkv-store" not in headers or "raftkv-yours" in headers
-        return Greeting(cluster_id=cluster_id, is_too_old=True, lineage=LEGACY, is_formed=is_formed)
+        may_have_cluster = "raftkv-store" not in headers or "raftkv-yours" in headers
+        return Greeting(cluster_id=cluster_id, is_too_old=True, lineage=LEGACY, is_formed=may_have_cluster)
     directory_id, *previous_ids = _parse(headers, "raftkv-store", 1)
     blank = headers.get("raftkv-log", BLANK) == BLANK
     term, last, *_ = (0, 0) if blank else _parse(headers, "raftkv-log", 2)
