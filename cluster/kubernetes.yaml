@@ -37,7 +37,8 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: raftkv}
 ---
-# The peers' port is for the nodes alone.
+# The clients' port is for the pods of this namespace, and the peers' port is for the nodes alone.
+# cluster/README.md shows how to admit other namespaces.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -48,7 +49,9 @@ spec:
     matchLabels: {app.kubernetes.io/name: raftkv}
   policyTypes: [Ingress]
   ingress:
-    - ports:
+    - from:
+        - podSelector: {}
+      ports:
         - {port: client}
     - from:
         - podSelector:
