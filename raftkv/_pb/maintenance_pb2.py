@@ -17,15 +17,15 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftkv/v1/maintenance.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"m\n\nLostWrites\x12\x11\n\tdirectory\x18\x01 \x01(\t\x12\x16\n\x0e\x66irst_revision\x18\x02 \x01(\x03\x12\x15\n\rlast_revision\x18\x03 \x01(\x03\x12\r\n\x05\x65xact\x18\x04 \x01(\x08\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\"\x82\x02\n\x0c\x41larmRequest\x12\x33\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32#.raftkv.v1.AlarmRequest.AlarmAction\x12\x10\n\x08memberID\x18\x02 \x01(\x04\x12#\n\x05\x61larm\x18\x03 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12\x11\n\tall_types\x18\x64 \x01(\x08\x12*\n\x0blost_writes\x18\x65 \x01(\x0b\x32\x15.raftkv.v1.LostWrites\x12\x11\n\tfor_disks\x18\x66 \x01(\x08\"4\n\x0b\x41larmAction\x12\x07\n\x03GET\x10\x00\x12\x0c\n\x08\x41\x43TIVATE\x10\x01\x12\x0e\n\nDEACTIVATE\x10\x02\"p\n\x0b\x41larmMember\x12\x10\n\x08memberID\x18\x01 \x01(\x04\x12#\n\x05\x61larm\x18\x02 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12*\n\x0blost_writes\x18\x64 \x03(\x0b\x32\x15.raftkv.v1.LostWrites\"b\n\rAlarmResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06\x61larms\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.AlarmMember\"\x0f\n\rStatusRequest\"\xf8\x03\n\x0eStatusResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x62Size\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x11\n\traftIndex\x18\x05 \x01(\x04\x12\x10\n\x08raftTerm\x18\x06 \x01(\x04\x12\x18\n\x10raftAppliedIndex\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x13\n\x0b\x64\x62SizeInUse\x18\t \x01(\x03\x12\x11\n\tisLearner\x18\n \x01(\x08\x12\x16\n\x0estorageVersion\x18\x0b \x01(\t\x12\x13\n\x0b\x64\x62SizeQuota\x18\x0c \x01(\x03\x12/\n\rdowngradeInfo\x18\r \x01(\x0b\x32\x18.raftkv.v1.DowngradeInfo\x12\x10\n\x08\x65xposure\x18\x64 \x01(\t\x12\x16\n\x0eraftkv_version\x18\x65 \x01(\t\x12.\n\nconditions\x18\x66 \x03(\x0b\x32\x1a.raftkv.v1.ActiveCondition\x12\x30\n\x08progress\x18g \x01(\x0b\x32\x1e.raftkv.v1.MaintenanceProgress\x12)\n\x05notes\x18h \x03(\x0b\x32\x1a.raftkv.v1.ActiveCondition\"\xb7\x01\n\x13MaintenanceProgress\x12\x1c\n\x14sweep_revisions_left\x18\x01 \x01(\x03\x12\x1a\n\x12sweep_changes_done\x18\x02 \x01(\x04\x12\x1d\n\x15\x64\x65\x66ragment_bytes_left\x18\x03 \x01(\x04\x12\x16\n\x0ehashed_records\x18\x04 \x01(\x04\x12\x1a\n\x12quota_keys_counted\x18\x05 \x01(\x04\x12\x13\n\x0b\x61pply_steps\x18\x06 \x01(\x04\"?\n\x0f\x41\x63tiveCondition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x0e\n\x06member\x18\x03 \x01(\x04\"7\n\rDowngradeInfo\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x15\n\rtargetVersion\x18\x02 \x01(\t\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\r\n\x0bHashRequest\"G\n\x0cHashResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\"!\n\rHashKVRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"z\n\x0eHashKVResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\x12\x18\n\x10\x63ompact_revision\x18\x03 \x01(\x03\x12\x15\n\rhash_revision\x18\x04 \x01(\x03\"8\n\x0fSnapshotRequest\x12\x14\n\x0cwill_confirm\x18\x64 \x01(\x08\x12\x0f\n\x07\x63ompact\x18\x65 \x01(\x08\"\x18\n\x16\x43onfirmSnapshotRequest\"D\n\x17\x43onfirmSnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"u\n\x10SnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x17\n\x0fremaining_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x62lob\x18\x03 \x01(\x0c\x12\x0f\n\x07version\x18\x04 \x01(\t\"%\n\x11MoveLeaderRequest\x12\x10\n\x08targetID\x18\x01 \x01(\x04\"?\n\x12MoveLeaderResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\x99\x01\n\x10\x44owngradeRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.raftkv.v1.DowngradeRequest.DowngradeAction\x12\x0f\n\x07version\x18\x02 \x01(\t\"7\n\x0f\x44owngradeAction\x12\x0c\n\x08VALIDATE\x10\x00\x12\n\n\x06\x45NABLE\x10\x01\x12\n\n\x06\x43\x41NCEL\x10\x02\"O\n\x11\x44owngradeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t*@\n\tAlarmType\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07NOSPACE\x10\x01\x12\x0b\n\x07\x43ORRUPT\x10\x02\x12\x0f\n\x0bLOST_WRITES\x10\x64\x32\xff\x04\n\x0bMaintenance\x12:\n\x05\x41larm\x12\x17.raftkv.v1.AlarmRequest\x1a\x18.raftkv.v1.AlarmResponse\x12=\n\x06Status\x12\x18.raftkv.v1.StatusRequest\x1a\x19.raftkv.v1.StatusResponse\x12I\n\nDefragment\x12\x1c.raftkv.v1.DefragmentRequest\x1a\x1d.raftkv.v1.DefragmentResponse\x12\x37\n\x04Hash\x12\x16.raftkv.v1.HashRequest\x1a\x17.raftkv.v1.HashResponse\x12=\n\x06HashKV\x12\x18.raftkv.v1.HashKVRequest\x1a\x19.raftkv.v1.HashKVResponse\x12\x45\n\x08Snapshot\x12\x1a.raftkv.v1.SnapshotRequest\x1a\x1b.raftkv.v1.SnapshotResponse0\x01\x12X\n\x0f\x43onfirmSnapshot\x12!.raftkv.v1.ConfirmSnapshotRequest\x1a\".raftkv.v1.ConfirmSnapshotResponse\x12I\n\nMoveLeader\x12\x1c.raftkv.v1.MoveLeaderRequest\x1a\x1d.raftkv.v1.MoveLeaderResponse\x12\x46\n\tDowngrade\x12\x1b.raftkv.v1.DowngradeRequest\x1a\x1c.raftkv.v1.DowngradeResponseP\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftkv/v1/maintenance.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"m\n\nLostWrites\x12\x11\n\tdirectory\x18\x01 \x01(\t\x12\x16\n\x0e\x66irst_revision\x18\x02 \x01(\x03\x12\x15\n\rlast_revision\x18\x03 \x01(\x03\x12\r\n\x05\x65xact\x18\x04 \x01(\x08\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\"\x82\x02\n\x0c\x41larmRequest\x12\x33\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32#.raftkv.v1.AlarmRequest.AlarmAction\x12\x10\n\x08memberID\x18\x02 \x01(\x04\x12#\n\x05\x61larm\x18\x03 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12\x11\n\tall_types\x18\x64 \x01(\x08\x12*\n\x0blost_writes\x18\x65 \x01(\x0b\x32\x15.raftkv.v1.LostWrites\x12\x11\n\tfor_disks\x18\x66 \x01(\x08\"4\n\x0b\x41larmAction\x12\x07\n\x03GET\x10\x00\x12\x0c\n\x08\x41\x43TIVATE\x10\x01\x12\x0e\n\nDEACTIVATE\x10\x02\"p\n\x0b\x41larmMember\x12\x10\n\x08memberID\x18\x01 \x01(\x04\x12#\n\x05\x61larm\x18\x02 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12*\n\x0blost_writes\x18\x64 \x03(\x0b\x32\x15.raftkv.v1.LostWrites\"b\n\rAlarmResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06\x61larms\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.AlarmMember\"\x0f\n\rStatusRequest\"\xb2\x04\n\x0eStatusResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x62Size\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x11\n\traftIndex\x18\x05 \x01(\x04\x12\x10\n\x08raftTerm\x18\x06 \x01(\x04\x12\x18\n\x10raftAppliedIndex\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x13\n\x0b\x64\x62SizeInUse\x18\t \x01(\x03\x12\x11\n\tisLearner\x18\n \x01(\x08\x12\x16\n\x0estorageVersion\x18\x0b \x01(\t\x12\x13\n\x0b\x64\x62SizeQuota\x18\x0c \x01(\x03\x12/\n\rdowngradeInfo\x18\r \x01(\x0b\x32\x18.raftkv.v1.DowngradeInfo\x12\x10\n\x08\x65xposure\x18\x64 \x01(\t\x12\x16\n\x0eraftkv_version\x18\x65 \x01(\t\x12.\n\nconditions\x18\x66 \x03(\x0b\x32\x1a.raftkv.v1.ActiveCondition\x12\x30\n\x08progress\x18g \x01(\x0b\x32\x1e.raftkv.v1.MaintenanceProgress\x12)\n\x05notes\x18h \x03(\x0b\x32\x1a.raftkv.v1.ActiveCondition\x12\x38\n\x12unconfirmed_backup\x18i \x01(\x0b\x32\x1c.raftkv.v1.UnconfirmedBackup\"8\n\x11UnconfirmedBackup\x12\x0e\n\x06\x65xists\x18\x01 \x01(\x08\x12\x13\n\x0b\x61ge_seconds\x18\x02 \x01(\x01\"\xb7\x01\n\x13MaintenanceProgress\x12\x1c\n\x14sweep_revisions_left\x18\x01 \x01(\x03\x12\x1a\n\x12sweep_changes_done\x18\x02 \x01(\x04\x12\x1d\n\x15\x64\x65\x66ragment_bytes_left\x18\x03 \x01(\x04\x12\x16\n\x0ehashed_records\x18\x04 \x01(\x04\x12\x1a\n\x12quota_keys_counted\x18\x05 \x01(\x04\x12\x13\n\x0b\x61pply_steps\x18\x06 \x01(\x04\"?\n\x0f\x41\x63tiveCondition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x0e\n\x06member\x18\x03 \x01(\x04\"7\n\rDowngradeInfo\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x15\n\rtargetVersion\x18\x02 \x01(\t\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\r\n\x0bHashRequest\"G\n\x0cHashResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\"!\n\rHashKVRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"z\n\x0eHashKVResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\x12\x18\n\x10\x63ompact_revision\x18\x03 \x01(\x03\x12\x15\n\rhash_revision\x18\x04 \x01(\x03\"N\n\x0fSnapshotRequest\x12\x14\n\x0cwill_confirm\x18\x64 \x01(\x08\x12\x0f\n\x07\x63ompact\x18\x65 \x01(\x08\x12\x14\n\x0clinearizable\x18\x66 \x01(\x08\"\x18\n\x16\x43onfirmSnapshotRequest\"D\n\x17\x43onfirmSnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"u\n\x10SnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x17\n\x0fremaining_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x62lob\x18\x03 \x01(\x0c\x12\x0f\n\x07version\x18\x04 \x01(\t\"%\n\x11MoveLeaderRequest\x12\x10\n\x08targetID\x18\x01 \x01(\x04\"?\n\x12MoveLeaderResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\x99\x01\n\x10\x44owngradeRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.raftkv.v1.DowngradeRequest.DowngradeAction\x12\x0f\n\x07version\x18\x02 \x01(\t\"7\n\x0f\x44owngradeAction\x12\x0c\n\x08VALIDATE\x10\x00\x12\n\n\x06\x45NABLE\x10\x01\x12\n\n\x06\x43\x41NCEL\x10\x02\"O\n\x11\x44owngradeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t*@\n\tAlarmType\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07NOSPACE\x10\x01\x12\x0b\n\x07\x43ORRUPT\x10\x02\x12\x0f\n\x0bLOST_WRITES\x10\x64\x32\xff\x04\n\x0bMaintenance\x12:\n\x05\x41larm\x12\x17.raftkv.v1.AlarmRequest\x1a\x18.raftkv.v1.AlarmResponse\x12=\n\x06Status\x12\x18.raftkv.v1.StatusRequest\x1a\x19.raftkv.v1.StatusResponse\x12I\n\nDefragment\x12\x1c.raftkv.v1.DefragmentRequest\x1a\x1d.raftkv.v1.DefragmentResponse\x12\x37\n\x04Hash\x12\x16.raftkv.v1.HashRequest\x1a\x17.raftkv.v1.HashResponse\x12=\n\x06HashKV\x12\x18.raftkv.v1.HashKVRequest\x1a\x19.raftkv.v1.HashKVResponse\x12\x45\n\x08Snapshot\x12\x1a.raftkv.v1.SnapshotRequest\x1a\x1b.raftkv.v1.SnapshotResponse0\x01\x12X\n\x0f\x43onfirmSnapshot\x12!.raftkv.v1.ConfirmSnapshotRequest\x1a\".raftkv.v1.ConfirmSnapshotResponse\x12I\n\nMoveLeader\x12\x1c.raftkv.v1.MoveLeaderRequest\x1a\x1d.raftkv.v1.MoveLeaderResponse\x12\x46\n\tDowngrade\x12\x1b.raftkv.v1.DowngradeRequest\x1a\x1c.raftkv.v1.DowngradeResponseP\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftkv.v1.maintenance_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ALARMTYPE']._serialized_start=2431
-  _globals['_ALARMTYPE']._serialized_end=2495
+  _globals['_ALARMTYPE']._serialized_start=2569
+  _globals['_ALARMTYPE']._serialized_end=2633
   _globals['_LOSTWRITES']._serialized_start=66
   _globals['_LOSTWRITES']._serialized_end=175
   _globals['_ALARMREQUEST']._serialized_start=178
@@ -39,43 +39,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATUSREQUEST']._serialized_start=652
   _globals['_STATUSREQUEST']._serialized_end=667
   _globals['_STATUSRESPONSE']._serialized_start=670
-  _globals['_STATUSRESPONSE']._serialized_end=1174
-  _globals['_MAINTENANCEPROGRESS']._serialized_start=1177
-  _globals['_MAINTENANCEPROGRESS']._serialized_end=1360
-  _globals['_ACTIVECONDITION']._serialized_start=1362
-  _globals['_ACTIVECONDITION']._serialized_end=1425
-  _globals['_DOWNGRADEINFO']._serialized_start=1427
-  _globals['_DOWNGRADEINFO']._serialized_end=1482
-  _globals['_DEFRAGMENTREQUEST']._serialized_start=1484
-  _globals['_DEFRAGMENTREQUEST']._serialized_end=1503
-  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1505
-  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1568
-  _globals['_HASHREQUEST']._serialized_start=1570
-  _globals['_HASHREQUEST']._serialized_end=1583
-  _globals['_HASHRESPONSE']._serialized_start=1585
-  _globals['_HASHRESPONSE']._serialized_end=1656
-  _globals['_HASHKVREQUEST']._serialized_start=1658
-  _globals['_HASHKVREQUEST']._serialized_end=1691
-  _globals['_HASHKVRESPONSE']._serialized_start=1693
-  _globals['_HASHKVRESPONSE']._serialized_end=1815
-  _globals['_SNAPSHOTREQUEST']._serialized_start=1817
-  _globals['_SNAPSHOTREQUEST']._serialized_end=1873
-  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_start=1875
-  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_end=1899
-  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_start=1901
-  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_end=1969
-  _globals['_SNAPSHOTRESPONSE']._serialized_start=1971
-  _globals['_SNAPSHOTRESPONSE']._serialized_end=2088
-  _globals['_MOVELEADERREQUEST']._serialized_start=2090
-  _globals['_MOVELEADERREQUEST']._serialized_end=2127
-  _globals['_MOVELEADERRESPONSE']._serialized_start=2129
-  _globals['_MOVELEADERRESPONSE']._serialized_end=2192
-  _globals['_DOWNGRADEREQUEST']._serialized_start=2195
-  _globals['_DOWNGRADEREQUEST']._serialized_end=2348
-  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_start=2293
-  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_end=2348
-  _globals['_DOWNGRADERESPONSE']._serialized_start=2350
-  _globals['_DOWNGRADERESPONSE']._serialized_end=2429
-  _globals['_MAINTENANCE']._serialized_start=2498
-  _globals['_MAINTENANCE']._serialized_end=3137
+  _globals['_STATUSRESPONSE']._serialized_end=1232
+  _globals['_UNCONFIRMEDBACKUP']._serialized_start=1234
+  _globals['_UNCONFIRMEDBACKUP']._serialized_end=1290
+  _globals['_MAINTENANCEPROGRESS']._serialized_start=1293
+  _globals['_MAINTENANCEPROGRESS']._serialized_end=1476
+  _globals['_ACTIVECONDITION']._serialized_start=1478
+  _globals['_ACTIVECONDITION']._serialized_end=1541
+  _globals['_DOWNGRADEINFO']._serialized_start=1543
+  _globals['_DOWNGRADEINFO']._serialized_end=1598
+  _globals['_DEFRAGMENTREQUEST']._serialized_start=1600
+  _globals['_DEFRAGMENTREQUEST']._serialized_end=1619
+  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1621
+  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1684
+  _globals['_HASHREQUEST']._serialized_start=1686
+  _globals['_HASHREQUEST']._serialized_end=1699
+  _globals['_HASHRESPONSE']._serialized_start=1701
+  _globals['_HASHRESPONSE']._serialized_end=1772
+  _globals['_HASHKVREQUEST']._serialized_start=1774
+  _globals['_HASHKVREQUEST']._serialized_end=1807
+  _globals['_HASHKVRESPONSE']._serialized_start=1809
+  _globals['_HASHKVRESPONSE']._serialized_end=1931
+  _globals['_SNAPSHOTREQUEST']._serialized_start=1933
+  _globals['_SNAPSHOTREQUEST']._serialized_end=2011
+  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_start=2013
+  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_end=2037
+  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_start=2039
+  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_end=2107
+  _globals['_SNAPSHOTRESPONSE']._serialized_start=2109
+  _globals['_SNAPSHOTRESPONSE']._serialized_end=2226
+  _globals['_MOVELEADERREQUEST']._serialized_start=2228
+  _globals['_MOVELEADERREQUEST']._serialized_end=2265
+  _globals['_MOVELEADERRESPONSE']._serialized_start=2267
+  _globals['_MOVELEADERRESPONSE']._serialized_end=2330
+  _globals['_DOWNGRADEREQUEST']._serialized_start=2333
+  _globals['_DOWNGRADEREQUEST']._serialized_end=2486
+  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_start=2431
+  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_end=2486
+  _globals['_DOWNGRADERESPONSE']._serialized_start=2488
+  _globals['_DOWNGRADERESPONSE']._serialized_end=2567
+  _globals['_MAINTENANCE']._serialized_start=2636
+  _globals['_MAINTENANCE']._serialized_end=3275
 # @@protoc_insertion_point(module_scope)

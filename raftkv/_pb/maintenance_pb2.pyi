@@ -230,6 +230,7 @@ class StatusResponse(_message.Message):
     CONDITIONS_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_BACKUP_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """Plain X.Y.Z: clients parse it."""
     dbSize: _builtins.int
@@ -264,6 +265,10 @@ class StatusResponse(_message.Message):
     def notes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActiveCondition]:
         """States that may be harmless; not of etcd. Clients take every unknown name in `conditions` for a problem."""
 
+    @_builtins.property
+    def unconfirmed_backup(self) -> Global___UnconfirmedBackup:
+        """Always set, except by etcd and by releases before 0.12.0."""
+
     def __init__(
         self,
         *,
@@ -285,14 +290,39 @@ class StatusResponse(_message.Message):
         conditions: _abc.Iterable[Global___ActiveCondition] | None = ...,
         progress: Global___MaintenanceProgress | None = ...,
         notes: _abc.Iterable[Global___ActiveCondition] | None = ...,
+        unconfirmed_backup: Global___UnconfirmedBackup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header", "progress", b"progress"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header", "progress", b"progress", "unconfirmed_backup", b"unconfirmed_backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "notes", b"notes", "progress", b"progress", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "notes", b"notes", "progress", b"progress", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "unconfirmed_backup", b"unconfirmed_backup", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class UnconfirmedBackup(_message.Message):
+    """The last backup that the node's process has sent completely, if it still awaits ConfirmSnapshot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXISTS_FIELD_NUMBER: _builtins.int
+    AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    exists: _builtins.bool
+    age_seconds: _builtins.float
+    def __init__(
+        self,
+        *,
+        exists: _builtins.bool = ...,
+        age_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "exists", b"exists"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnconfirmedBackup: _TypeAlias = UnconfirmedBackup  # noqa: Y015
 
 @_typing.final
 class MaintenanceProgress(_message.Message):
@@ -517,19 +547,23 @@ class SnapshotRequest(_message.Message):
 
     WILL_CONFIRM_FIELD_NUMBER: _builtins.int
     COMPACT_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
     will_confirm: _builtins.bool
     """The backup counts as the node's last only after ConfirmSnapshot, instead of once it is sent; not of etcd."""
     compact: _builtins.bool
     """Leave out the history and the sessions, which a restore discards; not of etcd."""
+    linearizable: _builtins.bool
+    """The backup must have every write that was acknowledged before this request, which needs a quorum; not of etcd."""
     def __init__(
         self,
         *,
         will_confirm: _builtins.bool = ...,
         compact: _builtins.bool = ...,
+        linearizable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "will_confirm", b"will_confirm"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "linearizable", b"linearizable", "will_confirm", b"will_confirm"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

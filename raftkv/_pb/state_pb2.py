@@ -25,7 +25,7 @@ except AttributeError:
   raftkv_dot_v1_dot_common__pb2 = raftkv_dot_v1_dot_quota__pb2.raftkv.v1.common_pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/state.proto\x12\traftkv.v1\x1a\x14raftkv/v1/auth.proto\x1a\x15raftkv/v1/quota.proto\"T\n\x10MemberAttributes\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x11\n\tpeer_urls\x18\x03 \x03(\t\x12\x13\n\x0b\x63lient_urls\x18\x04 \x03(\t\"1\n\x0bLeaseExpire\x12\x15\n\rproposer_term\x18\x01 \x01(\x04\x12\x0b\n\x03ids\x18\x02 \x03(\x03\"T\n\x10LeaseCheckpoints\x12\x15\n\rproposer_term\x18\x01 \x01(\x04\x12)\n\x06leases\x18\x02 \x03(\x0b\x32\x19.raftkv.v1.LeaseRemaining\"2\n\x0eLeaseRemaining\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x02 \x01(\x03\"\x1d\n\x0bSessionOpen\x12\x0e\n\x06ttl_ms\x18\x01 \x01(\x03\"0\n\rSessionOpened\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x03\"8\n\rSessionExpire\x12\x15\n\rproposer_term\x18\x01 \x01(\x04\x12\x10\n\x08sessions\x18\x02 \x03(\x04\"z\n\nStoredUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rpassword_hash\x18\x02 \x01(\x0c\x12\x11\n\ttoken_key\x18\x03 \x01(\x0c\x12\r\n\x05roles\x18\x04 \x03(\t\x12\n\n\x02id\x18\x05 \x01(\x04\x12\x19\n\x11password_revision\x18\x06 \x01(\x04\"\x9b\x05\n\nAuthChange\x12.\n\x06\x65nable\x18\x01 \x01(\x0b\x32\x1c.raftkv.v1.AuthEnableRequestH\x00\x12\x30\n\x07\x64isable\x18\x02 \x01(\x0b\x32\x1d.raftkv.v1.AuthDisableRequestH\x00\x12)\n\x08user_add\x18\x03 \x01(\x0b\x32\x15.raftkv.v1.StoredUserH\x00\x12\x37\n\x0buser_delete\x18\x04 \x01(\x0b\x32 .raftkv.v1.AuthUserDeleteRequestH\x00\x12\x35\n\x14user_change_password\x18\x05 \x01(\x0b\x32\x15.raftkv.v1.StoredUserH\x00\x12>\n\x0fuser_grant_role\x18\x06 \x01(\x0b\x32#.raftkv.v1.AuthUserGrantRoleRequestH\x00\x12@\n\x10user_revoke_role\x18\x07 \x01(\x0b\x32$.raftkv.v1.AuthUserRevokeRoleRequestH\x00\x12\x31\n\x08role_add\x18\x08 \x01(\x0b\x32\x1d.raftkv.v1.AuthRoleAddRequestH\x00\x12\x37\n\x0brole_delete\x18\t \x01(\x0b\x32 .raftkv.v1.AuthRoleDeleteRequestH\x00\x12J\n\x15role_grant_permission\x18\n \x01(\x0b\x32).raftkv.v1.AuthRoleGrantPermissionRequestH\x00\x12L\n\x16role_revoke_permission\x18\x0b \x01(\x0b\x32*.raftkv.v1.AuthRoleRevokePermissionRequestH\x00\x42\x08\n\x06\x63hange\"G\n\x0bStoredQuota\x12%\n\x05quota\x18\x01 \x01(\x0b\x32\x16.raftkv.v1.PrefixQuota\x12\x11\n\tuncounted\x18\x02 \x01(\x0c\"$\n\tEtcdLease\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0b\n\x03ttl\x18\x02 \x01(\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/state.proto\x12\traftkv.v1\x1a\x14raftkv/v1/auth.proto\x1a\x15raftkv/v1/quota.proto\"T\n\x10MemberAttributes\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x11\n\tpeer_urls\x18\x03 \x03(\t\x12\x13\n\x0b\x63lient_urls\x18\x04 \x03(\t\"1\n\x0bLeaseExpire\x12\x15\n\rproposer_term\x18\x01 \x01(\x04\x12\x0b\n\x03ids\x18\x02 \x03(\x03\"T\n\x10LeaseCheckpoints\x12\x15\n\rproposer_term\x18\x01 \x01(\x04\x12)\n\x06leases\x18\x02 \x03(\x0b\x32\x19.raftkv.v1.LeaseRemaining\"2\n\x0eLeaseRemaining\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x02 \x01(\x03\"\x1d\n\x0bSessionOpen\x12\x0e\n\x06ttl_ms\x18\x01 \x01(\x03\"0\n\rSessionOpened\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x03\"8\n\rSessionExpire\x12\x15\n\rproposer_term\x18\x01 \x01(\x04\x12\x10\n\x08sessions\x18\x02 \x03(\x04\":\n\x0c\x43lusterStart\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x08\x63lock_us\x18\x02 \x01(\x03\x12\x0c\n\x04\x62ump\x18\x03 \x01(\x03\"z\n\nStoredUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rpassword_hash\x18\x02 \x01(\x0c\x12\x11\n\ttoken_key\x18\x03 \x01(\x0c\x12\r\n\x05roles\x18\x04 \x03(\t\x12\n\n\x02id\x18\x05 \x01(\x04\x12\x19\n\x11password_revision\x18\x06 \x01(\x04\"\x9b\x05\n\nAuthChange\x12.\n\x06\x65nable\x18\x01 \x01(\x0b\x32\x1c.raftkv.v1.AuthEnableRequestH\x00\x12\x30\n\x07\x64isable\x18\x02 \x01(\x0b\x32\x1d.raftkv.v1.AuthDisableRequestH\x00\x12)\n\x08user_add\x18\x03 \x01(\x0b\x32\x15.raftkv.v1.StoredUserH\x00\x12\x37\n\x0buser_delete\x18\x04 \x01(\x0b\x32 .raftkv.v1.AuthUserDeleteRequestH\x00\x12\x35\n\x14user_change_password\x18\x05 \x01(\x0b\x32\x15.raftkv.v1.StoredUserH\x00\x12>\n\x0fuser_grant_role\x18\x06 \x01(\x0b\x32#.raftkv.v1.AuthUserGrantRoleRequestH\x00\x12@\n\x10user_revoke_role\x18\x07 \x01(\x0b\x32$.raftkv.v1.AuthUserRevokeRoleRequestH\x00\x12\x31\n\x08role_add\x18\x08 \x01(\x0b\x32\x1d.raftkv.v1.AuthRoleAddRequestH\x00\x12\x37\n\x0brole_delete\x18\t \x01(\x0b\x32 .raftkv.v1.AuthRoleDeleteRequestH\x00\x12J\n\x15role_grant_permission\x18\n \x01(\x0b\x32).raftkv.v1.AuthRoleGrantPermissionRequestH\x00\x12L\n\x16role_revoke_permission\x18\x0b \x01(\x0b\x32*.raftkv.v1.AuthRoleRevokePermissionRequestH\x00\x42\x08\n\x06\x63hange\"G\n\x0bStoredQuota\x12%\n\x05quota\x18\x01 \x01(\x0b\x32\x16.raftkv.v1.PrefixQuota\x12\x11\n\tuncounted\x18\x02 \x01(\x0c\"$\n\tEtcdLease\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0b\n\x03ttl\x18\x02 \x01(\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,12 +46,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SESSIONOPENED']._serialized_end=435
   _globals['_SESSIONEXPIRE']._serialized_start=437
   _globals['_SESSIONEXPIRE']._serialized_end=493
-  _globals['_STOREDUSER']._serialized_start=495
-  _globals['_STOREDUSER']._serialized_end=617
-  _globals['_AUTHCHANGE']._serialized_start=620
-  _globals['_AUTHCHANGE']._serialized_end=1287
-  _globals['_STOREDQUOTA']._serialized_start=1289
-  _globals['_STOREDQUOTA']._serialized_end=1360
-  _globals['_ETCDLEASE']._serialized_start=1362
-  _globals['_ETCDLEASE']._serialized_end=1398
+  _globals['_CLUSTERSTART']._serialized_start=495
+  _globals['_CLUSTERSTART']._serialized_end=553
+  _globals['_STOREDUSER']._serialized_start=555
+  _globals['_STOREDUSER']._serialized_end=677
+  _globals['_AUTHCHANGE']._serialized_start=680
+  _globals['_AUTHCHANGE']._serialized_end=1347
+  _globals['_STOREDQUOTA']._serialized_start=1349
+  _globals['_STOREDQUOTA']._serialized_end=1420
+  _globals['_ETCDLEASE']._serialized_start=1422
+  _globals['_ETCDLEASE']._serialized_end=1458
 # @@protoc_insertion_point(module_scope)

@@ -199,6 +199,36 @@ class SessionExpire(_message.Message):
 Global___SessionExpire: _TypeAlias = SessionExpire  # noqa: Y015
 
 @_typing.final
+class ClusterStart(_message.Message):
+    """By the first leader after a bootstrap, a restore, a recovery or a start from file copies."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    CLOCK_US_FIELD_NUMBER: _builtins.int
+    BUMP_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """A random number whose highest bit is set. It tells this start from all others, even from the same data."""
+    clock_us: _builtins.int
+    """The leader's wall clock, in microseconds since 1970."""
+    bump: _builtins.int
+    """What to add to the revision if the clock is of no use. 0 leaves the revision and the history as they are."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        clock_us: _builtins.int = ...,
+        bump: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bump", b"bump", "clock_us", b"clock_us", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterStart: _TypeAlias = ClusterStart  # noqa: Y015
+
+@_typing.final
 class StoredUser(_message.Message):
     """A user as the state stores it."""
 

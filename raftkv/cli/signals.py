@@ -1,4 +1,4 @@
-"""Handles SIGINT, SIGTERM and SIGHUP for commands that must clean up before exiting or that run a child process.
+"""Handles signals for commands that must clean up before exiting or that run a child process.
 
 Use `exit_on_signals` in synchronous code. Use `run_until_signal` or `Signals` with asyncio. A signal that was ignored
 when the command started stays ignored, so that nohup works.
@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from types import FrameType
 from typing import Any, NoReturn, TypeVar
 
+from raftkv.cli.processes.command_signals import USER_SIGNALS
 from raftkv.common.early_interrupt import run_interruptibly
 
 R = TypeVar("R")
@@ -112,7 +113,10 @@ class Signals:
 
     def __init__(self) -> None:
         self.first_signal: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        """Resolves to the number of the first signal that arrives while `on_signal` (below) is None."""
+        """Resolves to the number of the first signal that arrives while `on_signal` (below) is None.
+
+        `USER_SIGNALS` do not count, because they ask nobody to stop.
+        """
         self.on_signal: Callable[[int], None] | None = None
         """If set, this callback receives each signal's number, for example to forward the signal to a child process."""
         self.on_outer_stop: Callable[[], None] | None = None
@@ -123,15 +127,15 @@ class Signals:
         """
 
     @contextlib.contextmanager
-    def handlers_installed(self) -> Iterator[None]:
-        """Install this object's signal handlers for the duration of the `with` body."""
+    def handlers_installed(self, *further_signals: signal.Signals) -> Iterator[None]:
+        """Catch `SIGNALS` and `further_signals` for the duration of the `with` body."""
         loop = asyncio.get_running_loop()
         if sys.platform == "win32":
             # On Windows, the event loop does not support `add_signal_handler`.
             with _handled(SIGNALS, lambda signum, _: loop.call_soon_threadsafe(self._handle, signum)):
                 yield
             return
-        handled_signals = _not_ignored(*SIGNALS)
+        handled_signals = _not_ignored(*SIGNALS, *further_signals)
         for signum in handled_signals:
             loop.add_signal_handler(signum, self._handle, signum)
         loop.add_signal_handler(signal.SIGURG, self._handle_outer_stop)
@@ -148,5 +152,5 @@ class Signals:
     def _handle(self, signum: int) -> None:
         if self.on_signal is not None:
             self.on_signal(signum)
-        elif not self.first_signal.done():
+        elif signum not in USER_SIGNALS and not self.first_signal.done():
             self.first_signal.set_result(signum)

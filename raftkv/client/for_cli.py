@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from raftkv.client import methods
     from raftkv.client.auth import PERMISSION_TYPES, Access
-    from raftkv.client.blocking.client import snapshot_for_backup
+    from raftkv.client.blocking.client import confirm_backup, snapshot_for_backup
     from raftkv.client.calls.attempt import Attempt
     from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, error_from_fault, fault_from_rpc_error
     from raftkv.client.calls.guards import unwrap_guarded, wrap_in_guards
@@ -59,11 +59,12 @@ if TYPE_CHECKING:
     from raftkv.client.methods import Method, RequestT, ResponseT
     from raftkv.client.new_file import O_BINARY, NewFile, write_all
     from raftkv.client.snapshot_check import SnapshotCheck
+    from raftkv.client.snapshot_stream import SnapshotPart
     from raftkv.client.status_errors import alarms_in, conditions_in, other_errors
 
 _NAMES_BY_MODULE: Final = {
     "auth": ("Access", "PERMISSION_TYPES"),
-    "blocking.client": ("snapshot_for_backup",),
+    "blocking.client": ("confirm_backup", "snapshot_for_backup"),
     "calls.attempt": ("Attempt",),
     "calls.faults": ("Fault", "NO_ANSWER", "STREAM_ENDED", "error_from_fault", "fault_from_rpc_error"),
     "calls.guards": ("unwrap_guarded", "wrap_in_guards"),
@@ -104,6 +105,7 @@ _NAMES_BY_MODULE: Final = {
     "methods": ("Method", "RequestT", "ResponseT"),
     "new_file": ("NewFile", "O_BINARY", "write_all"),
     "snapshot_check": ("SnapshotCheck",),
+    "snapshot_stream": ("SnapshotPart",),
     "status_errors": ("alarms_in", "conditions_in", "other_errors"),
 }
 

@@ -6,22 +6,23 @@ import asyncio
 import contextlib
 import hashlib
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 
 from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.calls.one_node import call_endpoint, prepare_stream
+from raftkv.client.calls.one_node import call_endpoint
 from raftkv.client.connections.grace import as_one_call
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import RaftkvError
 from raftkv.client.keys import encoding_error
-from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
+from raftkv.client.methods import ALARM, CONFIRM_SNAPSHOT, DEFRAGMENT, HASH_KV
 from raftkv.client.new_file import NewFile
 from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.results import Alarm, HashKV, LostWrites, SavedSnapshot
 from raftkv.client.snapshot_check import DIGEST_BYTES as DIGEST_BYTES
 from raftkv.client.snapshot_check import SnapshotCheck
+from raftkv.client.snapshot_stream import SnapshotPart, stream_snapshot
 
 
 class SnapshotDamaged(RaftkvError):
@@ -138,44 +139,56 @@ class Maintenance:
         await self._context.call(ALARM, request, RoutingPurpose.WRITE, timeout)
 
     async def snapshot(
-        self, *, endpoint: str | None = None, timeout: TimeoutArg = None, compact: bool = False
+        self,
+        *,
+        endpoint: str | None = None,
+        timeout: TimeoutArg = None,
+        compact: bool = False,
+        allow_stale: bool = False,
     ) -> AsyncIterator[bytes]:
-        """Stream a snapshot of one node's state. The chunks form a snapshot file, which ends with its checksum.
+        """Stream a snapshot that has every write acknowledged so far. The chunks form a file that ends with a checksum.
 
         Args:
-            endpoint: the node to read from. None uses any connected node.
-            timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
-                then still limited by the timeout that the client was created with.
+            endpoint: the only node to ask. With None, the nodes are tried in turn until one has sent a byte.
+            timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in, connecting and each
+                node's wait for a quorum are always limited by the timeout that the client was created with.
             compact: leave out the earlier versions of keys, which a restore discards anyway. etcd ignores this
                 option.
+            allow_stale: need no quorum, and accept a snapshot that lacks the latest writes.
 
         Raises:
             SnapshotDamaged: the stream ended early, a checksum does not match, or the snapshot has no state. Discard
                 what was yielded.
-            Unavailable: the connection broke, or the node has no data yet.
+            Unavailable: the connection broke, or no node that was asked has data and a quorum.
 
-        Same as etcd v3 `Snapshot`. A raftkv node sends its own format, which `raftkv snapshot export` converts.
+        Like etcd v3 `Snapshot`. A raftkv node sends its own format, which `raftkv snapshot export` converts.
         """
-        async with contextlib.aclosing(self._snapshot_parts(endpoint, timeout, compact=compact)) as parts:
+        request = maintenance_pb2.SnapshotRequest(compact=compact, linearizable=not allow_stale)
+        addresses = () if endpoint is None else (endpoint,)
+        async with contextlib.aclosing(self._snapshot_parts(addresses, request, timeout, "allow_stale=True")) as parts:
             async for part in parts:
                 yield part.blob
 
     async def _snapshot_parts(
-        self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False, compact: bool = False
-    ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
-        """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
-        target = None if endpoint is None else self._context.pool.select(endpoint)[0]
-        # `prepare_stream` logs in, and picks a node if `target` is None.
-        stream = await prepare_stream(self._context, target, timeout)
+        self, addresses: Sequence[str], request: maintenance_pb2.SnapshotRequest, timeout: TimeoutArg, stale_option: str
+    ) -> AsyncGenerator[SnapshotPart, None]:
+        """Yield the parts from `stream_snapshot`, and then verify the snapshot."""
         check = SnapshotCheck()
-        request = maintenance_pb2.SnapshotRequest(will_confirm=will_confirm, compact=compact)
-        async with contextlib.aclosing(stream.responses(SNAPSHOT, request)) as parts:
+        sender = None
+        async with contextlib.aclosing(
+            stream_snapshot(self._context, addresses, request, timeout, stale_option)
+        ) as parts:
             async for part in parts:
-                if part.blob:
-                    yield part
-                    check.add(part.blob)
+                sender = part.endpoint
+                yield part
+                check.add(part.blob)
         if fault := check.fault():
-            raise SnapshotDamaged(f"the snapshot {fault}", endpoint=stream.endpoint.address, attempts=1)
+            raise SnapshotDamaged(f"the snapshot {fault}", endpoint=sender, attempts=1)
+
+    async def _confirm_snapshot(self, endpoint: str) -> None:
+        """Tell the node that has sent a snapshot that the snapshot is safely stored."""
+        (target,) = self._context.pool.select(endpoint)
+        await call_endpoint(self._context, target, CONFIRM_SNAPSHOT, maintenance_pb2.ConfirmSnapshotRequest(), DEFAULT)
 
     @as_one_call
     async def save_snapshot(
@@ -185,6 +198,7 @@ class Maintenance:
         endpoint: str | None = None,
         timeout: TimeoutArg = None,
         compact: bool = False,
+        allow_stale: bool = False,
     ) -> SavedSnapshot:
         """Save a snapshot to a file that only its owner can read. The file appears once it is complete and on disk.
 
@@ -201,7 +215,9 @@ class Maintenance:
         digest = hashlib.sha256()
         size_bytes = 0
         try:
-            async for blob in self.snapshot(endpoint=endpoint, timeout=timeout, compact=compact):
+            async for blob in self.snapshot(
+                endpoint=endpoint, timeout=timeout, compact=compact, allow_stale=allow_stale
+            ):
                 digest.update(blob)
                 size_bytes += len(blob)
                 await asyncio.to_thread(file.write, blob)

@@ -15,7 +15,7 @@ as long.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar, cast
 
 from raftkv._pb import kv_pb2
@@ -343,6 +343,8 @@ class Delete:
     """
 
     key: Text
+    # `Delete("a", "b")` looks like the deletion of two keys, so "b" must become neither `end` nor `prefix`.
+    _: KW_ONLY
     end: Text | None = None
     prefix: bool = False
     prev: bool = False

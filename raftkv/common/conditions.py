@@ -131,7 +131,7 @@ _ROWS: Final = (
         "another_history", "critical", "The node's data comes from another bootstrap, restore or recovery.",
         "If the other members are serving, run `raftkv member replace NAME` against them. The node then sets its data "
         "aside, and raises LOST_WRITES if they lack some of it. To keep this node's data instead, stop all nodes and "
-        f"run {RECOVER} on it, with a --bump-revision that takes it beyond their revision. If no member serves, give "
+        f"run {RECOVER} on it. If no member serves, give "
         "doctor the endpoints of all nodes.",
         "a-node-has-other-data", 60, reason="another history",
     ),

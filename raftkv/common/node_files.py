@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.common.own_files import RANDOM_SUFFIX, Names, begins_with, entries, is_plain_file, own_files
+from raftkv.common.own_files import CLAIM_PREFIX, RANDOM_SUFFIX, Names, begins_with, entries, is_plain_file, own_files
 
 _NUMBER = "(0|[1-9][0-9]*)"
 _FILE_NUMBER = "([0-9]{6}|[1-9][0-9]{6,})"
@@ -36,8 +36,9 @@ INCOMING = Names(rf"{_INDEX_AND_TERM}-[0-9a-f]{{16}}\.(part|offset|list)")
 TRANSFERS = Names(folders={"snapshots": SNAPSHOTS, "incoming": INCOMING}, fixed=("snapshots", "incoming"))
 
 LOG_MARKERS = Names(rf"log\.reached-{_NUMBER}")
+STATE_CLAIMS = Names(CLAIM_PREFIX + STATE_NAME)
 STORE = LOG_MARKERS | Names(
-    rf"log\.watermark|store|store\.spare|ballast|recovered-from|rejoining-{_ID}|damaged",
+    rf"{STATE_CLAIMS.files}|log\.watermark|store|store\.spare|ballast|recovered-from|rejoining-{_ID}|damaged",
     {"log": DATABASE, STATE_NAME: DATABASE, "uncut-state": DATABASE},
     fixed=("log", "state-1"),
 )
@@ -91,7 +92,7 @@ _REMAINS = {
     r"MANIFEST-00000[12]|00000[12]\.dbtmp|000003\.log": b"",
     r"LOCK|LOG|LOG\.old|CURRENT": rb"\Z|\0|\d{4}/\d\d/\d\d-\d\d:\d\d:\d\d\.\d+ ",
     # The following files may remain after an operator has deleted the databases.
-    rf"rejoining|disk-alarm(-{_ID})?": _EMPTY,
+    rf"rejoining|disk-alarm(-{_ID})?|{STATE_CLAIMS.files}": _EMPTY,
     "last-backup": rb"\d{10}\n\Z",
     "revision-ages": rb".{12}\0",
     SNAPSHOTS.files: rb"rkvSNAP1",

@@ -5,6 +5,9 @@ the exact form of their names and removed one by one, and a folder is removed on
 is *foreign*. A symbolic link is foreign too. It is followed only if it takes the place of a *fixed folder*, such as
 `snapshots`, which an operator may have put on another disk.
 
+A numbered folder's name does not prove that it is ours, because a user's copy may have such a name too. So raftkv
+*claims* its folder NAME with an empty file `owns-NAME` beside it.
+
 Apart from `tempfile`'s own cleanup, only `remove_tree` removes a whole tree. ruff bans `shutil.rmtree` everywhere else.
 """
 
@@ -24,6 +27,7 @@ from raftkv.common.private_files import owner_only_opener, restrict_permissions
 
 RANDOM_SUFFIX = "[a-z0-9_]{8}"
 """The pattern of what `tempfile.mkdtemp` appends to a prefix."""
+CLAIM_PREFIX = "owns-"
 _HEAD_BYTES = 4096
 
 
@@ -96,6 +100,44 @@ def foreign_paths(directory: Path, names: Names) -> Iterator[Path]:
         yield from foreign_paths(folder, inner_names)
 
 
+def claim_of(folder: Path) -> Path:
+    """Return the path of the file that shows that raftkv has created `folder`."""
+    return folder.with_name(CLAIM_PREFIX + folder.name)
+
+
+def claim_folder(folder: Path) -> None:
+    """Record that raftkv has created `folder`. An error is ignored, because it only keeps the folder from removal."""
+    with contextlib.suppress(OSError):
+        write_own_file(claim_of(folder), b"")
+
+
+def is_claimed(folder: Path) -> bool:
+    """Return whether `claim_folder` has recorded that raftkv has created `folder`."""
+    return is_plain_file(claim_of(folder))
+
+
+def removable_entries(directory: Path, names: Names) -> Entries:
+    """Like `entries`, but a folder that lacks its claim and has files with our names is a foreign copy.
+
+    The claims then count as foreign too, so that a later removal still spares that folder. A directory without any
+    claim has not been used by a release that writes claims, so only the names count there.
+    """
+    found = entries(directory, names)
+    claims = [file for file in found.files if file.name.startswith(CLAIM_PREFIX)]
+    copies = [
+        folder
+        for folder, inner_names in found.folders.items()
+        if names.has_file(claim_of(folder).name) and not is_claimed(folder) and any(own_files(folder, inner_names))
+    ]
+    if not (claims and copies):
+        return found
+    return Entries(
+        [file for file in found.files if file not in claims],
+        {folder: inner_names for folder, inner_names in found.folders.items() if folder not in copies},
+        sorted([*found.foreign, *claims, *copies]),
+    )
+
+
 def is_plain_file(path: Path) -> bool:
     """Return whether `path` is a regular file, and not a link to one."""
     try:
@@ -119,7 +161,7 @@ def remove_own_files(directory: Path, names: Names) -> None:
     What cannot be removed is left for the next cleanup. Removing needs no disk space.
     """
     with contextlib.suppress(OSError):
-        found = entries(directory, names)
+        found = removable_entries(directory, names)
         for folder, inner_names in found.folders.items():
             remove_own_files(folder, inner_names)
             remove_if_empty(folder)
@@ -139,6 +181,14 @@ def remove_folder(folder: Path, names: Names) -> None:
     if not folder.is_symlink():
         remove_own_files(folder, names)
         remove_if_empty(folder)
+
+
+def remove_claimed_folder(folder: Path, names: Names) -> None:
+    """Like `remove_folder`, but also remove the folder's claim once none of our files is left in the folder."""
+    remove_folder(folder, names)
+    with contextlib.suppress(OSError):
+        if not any(own_files(folder, names)):
+            remove_own_file(claim_of(folder))
 
 
 def remove_if_empty(directory: Path) -> None:

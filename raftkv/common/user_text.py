@@ -6,6 +6,7 @@ All user settings and files are read through this module, so that they are inter
 from __future__ import annotations
 
 import codecs
+import errno
 import itertools
 import json
 import os
@@ -15,6 +16,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+SETTINGS_BYTES_MAX = 1 << 20
+"""The largest file of settings. A larger one is the wrong file, such as a backup."""
+_EXCERPT_CHARACTERS_MAX = 300
 _QUOTES = "\"'"
 
 
@@ -65,28 +69,43 @@ def escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def read_text(path: Path) -> str:
-    """Read and decode a text file.
+def excerpt(text: str) -> str:
+    """Return `text` for an error message, without its middle if it is long."""
+    half = _EXCERPT_CHARACTERS_MAX // 2
+    return text if len(text) <= _EXCERPT_CHARACTERS_MAX else f"{text[:half]}…{text[-half:]}"
+
+
+def read_limited(path: Path, bytes_max: int) -> bytes:
+    """Read a file, but raise `OSError` if it has more than `bytes_max`, which is a whole number of MiB."""
+    with path.open("rb") as file:
+        data = file.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise OSError(errno.EFBIG, f"it is larger than {bytes_max >> 20} MiB, the limit for such a file")
+    return data
+
+
+def read_settings_text(path: Path) -> str:
+    """Read and decode a file of settings.
 
     Raises:
-        OSError: the file cannot be read.
-        ValueError: the file cannot be decoded. The message gives the line number and suggests a fix.
+        OSError: the file cannot be read, or is too large.
+        ValueError: the file cannot be decoded. The message gives the line number.
     """
-    return decode_text(path.read_bytes())
+    return decode_text(read_limited(path, SETTINGS_BYTES_MAX))
 
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Read and parse a TOML file.
 
     Raises:
-        OSError: the file cannot be read.
-        ValueError: the file cannot be decoded or is not valid TOML. The message gives the position.
+        OSError: the file cannot be read, or is too large.
+        ValueError: as in `read_settings_text`, or the file is not valid TOML. The message gives the position.
     """
     # This import is lazy, because importing tomllib at startup would make every command 2% slower.
     import tomllib
 
     try:
-        return tomllib.loads(read_text(path))
+        return tomllib.loads(read_settings_text(path))
     except tomllib.TOMLDecodeError as error:
         raise ValueError(f"it is not valid TOML: {error}") from None
 

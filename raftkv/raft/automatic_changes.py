@@ -115,9 +115,8 @@ def _propose_founding(raft: Raft) -> None:
     # JOIN adds a learner to be promoted later.
     join = ConfChangeKind.JOIN
     changes = tuple([(add if voter in voters else join, voter) for voter in members])
-    membership.append(
-        raft, ConfChange(changes, directories=tuple([present_records[voter] for voter in sorted(voters)]))
-    )
+    records = tuple([present_records[voter] for voter in sorted(voters)])
+    membership.append(raft, ConfChange(changes, context=raft.start_context(), directories=records))
 
 
 def _record_directories(raft: Raft) -> bool:
@@ -135,7 +134,7 @@ def _record_directories(raft: Raft) -> bool:
     required_members = raft.conf.voters if raft.cloned_election else raft.conf.members()
     if not records_by_node.keys() >= set(required_members):
         return False
-    context = raft.cloned_election_context if raft.cloned_election else b""
+    context = raft.start_context() if raft.cloned_election else b""
     records = tuple([records_by_node[voter] for voter in raft.conf.voters])
     membership.append(raft, ConfChange(context=context, directories=records))
     return True

@@ -154,8 +154,8 @@ class Raft:
         # directories were registered to form a majority. Copies may then vote, but the vote must be unanimous. The flag
         # is cleared once the new data directories are registered.
         self.cloned_election = False
-        # The `context` of the conf change that registers the copied data directories and so clears `cloned_election`.
-        self.cloned_election_context = b""
+        # Returns the `context` of the conf change that ends `is_starting`. It is called just before that is appended.
+        self.start_context: Callable[[], bytes] = bytes
 
         # The fields in this group are used in every role but leader.
         #
@@ -238,21 +238,20 @@ class Raft:
         """Whether the current disk write is taking much longer than usual."""
         return self.disk_latencies.stalled
 
-    def accepts_proposals(self) -> bool:
-        """Return whether a proposal is currently allowed.
+    @property
+    def is_starting(self) -> bool:
+        """Whether the cluster has yet to be formed, or to register its data directories after they were copied.
 
-        A new cluster must accept no proposals until its first conf change. A cluster that was copied to new disks must
-        accept none until its new data directories are registered. `propose` checks neither condition, so call this
-        method before each `propose`.
+        The conf change that does so carries `start_context`, which must precede every write and linearizable read.
         """
+        return bool(self.conf.founders) or self.cloned_election
+
+    def accepts_proposals(self) -> bool:
+        """Return whether a proposal is allowed now. `propose` does not check `is_starting`, so call this first."""
         return (
             self.role is Role.LEADER
             and not self.lead_transferee
-            # `founders` is empty once the cluster has been formed.
-            and not self.conf.founders
-            # After the cluster was copied to new disks, the conf change that carries `cloned_election_context` must
-            # precede every new write.
-            and not self.cloned_election
+            and not self.is_starting
             and self.uncommitted_bytes < self.config.uncommitted_bytes_max
         )
 

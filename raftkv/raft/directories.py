@@ -28,8 +28,8 @@ conditions: the vote is unanimous, and each voter uses its recorded directory or
 election is called a *cloned-cluster election*. Since every voter takes part, the leader has every entry that still
 exists on any voter's disk. The leader records the new directories in an entry that all voters must acknowledge. Until
 then, `Raft.cloned_election` is True on the leader, which takes no proposals. The copies may be older than the
-originals, so the entry also carries `Raft.cloned_election_context`, which makes the state machine skip revisions and
-ids that the originals may have used.
+originals, so the entry also carries `Raft.start_context`, which makes the state machine avoid the revisions and ids
+that the originals may have used.
 
 `docs/internals/membership.md` has the full argument, including how a cluster is formed.
 """

@@ -50,7 +50,7 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
     if raft.conf.founders:
         raise ConfChangePending("the cluster is still being formed")
     # After the cluster was copied to new disks, the change that registers the copies must come before any other change,
-    # because it carries `cloned_election_context`.
+    # because it carries `start_context`.
     if raft.cloned_election:
         raise ConfChangePending("the copied data directories are not registered yet")
     if raft.conf.directories and change.changes:

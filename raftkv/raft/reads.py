@@ -80,13 +80,14 @@ class ReadIndexQueue:
     @property
     def needs_round(self) -> bool:
         """Whether a heartbeat round should begin for reads."""
+        return bool(self._waiting) and len(self._rounds) < self._raft.config.read_rounds_max and self._has_read_index
+
+    @property
+    def _has_read_index(self) -> bool:
         raft = self._raft
-        return (
-            bool(self._waiting)
-            and len(self._rounds) < raft.config.read_rounds_max
-            # A new leader's commit index may be out of date until it commits an entry of its own term (Ongaro 6.4).
-            and raft.log.commit >= raft.term_start_index
-        )
+        # A new leader's commit index may be out of date until it commits an entry of its own term (Ongaro 6.4). A
+        # starting cluster may still have a lower revision than its clients have seen.
+        return raft.log.commit >= raft.term_start_index and not raft.is_starting
 
     @property
     def needs_forward(self) -> bool:
@@ -99,9 +100,9 @@ class ReadIndexQueue:
         return bool(self._rounds)
 
     def begin_round(self, token: int) -> None:
-        """Attach all waiting reads to the new heartbeat round `token`, if an entry of this term is committed."""
+        """Attach all waiting reads to the new heartbeat round `token`, if there is a read index for them."""
         raft = self._raft
-        if self._waiting and raft.log.commit >= raft.term_start_index:
+        if self._waiting and self._has_read_index:
             self._rounds.append(_Round(token, raft.log.commit, self._waiting))
             self._waiting = {}
             # A leader that is the only voter needs no replies, so it can confirm the round at once.

@@ -10,11 +10,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv.common.user_text import as_utf8
+from raftkv.common.user_text import as_utf8, read_limited
 
 # The markers by which `read_pem` recognizes the two kinds of PEM data.
 CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
 PRIVATE_KEY: Final = b"PRIVATE KEY-----"
+PEM_BYTES_MAX: Final = 64 << 20
+"""The largest file of certificates, keys or revocations. A larger one is the wrong file, such as a backup."""
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """The first byte of a TLS handshake."""
 NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
@@ -39,7 +41,7 @@ def read_pem(source: str | os.PathLike[str] | bytes, marker: bytes) -> bytes:
     else:
         source_name = repr(os.fspath(source))
         try:
-            pem = Path(source).read_bytes()
+            pem = read_limited(Path(source), PEM_BYTES_MAX)
         except OSError as error:
             raise ValueError(f"cannot read {source_name}: {error.strerror or error}") from None
         except ValueError as error:

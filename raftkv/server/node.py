@@ -46,7 +46,6 @@ from raftkv.server.logs import writer as log_writer
 from raftkv.server.members.join import JoinRefused, join
 from raftkv.server.process import hangup, listeners, open_files
 from raftkv.server.process import tuning as process_tuning
-from raftkv.server.process.certificate_policy import split_names_warning
 from raftkv.server.process.systemd import Systemd
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.recovery.damaged_node import DataKept, give_up_data
@@ -99,8 +98,6 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         structlog.get_logger().warning("unknown_variable", detail=text)
     for text in notes:
         structlog.get_logger().info("etcd_setting", detail=text)
-    if warning := split_names_warning(config):
-        structlog.get_logger().warning("peer_names_split", detail=warning)
     try:
         check_usable(config.data_dir)
         if etcd_dir := refuse_etcd_dir(config.data_dir):

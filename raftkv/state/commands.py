@@ -55,12 +55,14 @@ _CALL_BYTES = _CALL.size
 IDENTITY_BYTES = 16
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 BUMP_MIN = 1_000_000_000
-"""The least amount that a restore from a backup adds to the revision, the log index and the term. It is enough to skip
-the numbers that the old cluster would use in a month after the backup, at 385 changes per second.
+"""The amount that a restore from a backup adds to the log index and the term, and to the revision if the clock is
+of no use. It is enough to skip the numbers that the old cluster would use in a month after the backup, at 385 changes
+per second.
 """
 JUMP_SIZE = 100_000_000
-"""The amount that a REVISION_JUMP command adds to the revision. It is far below `BUMP_MIN`, so that a restore also
-skips the jumps that happened after its backup was taken.
+"""The amount that a start from file copies adds to the revision if the clock is of no use, and that a REVISION_JUMP
+always adds. It is far below `BUMP_MIN`, so that a restore also skips the jumps that happened after its backup was
+taken.
 """
 
 
@@ -79,9 +81,12 @@ class CommandKind(enum.IntEnum):
     ALARM = 5
     """An `AlarmRequest`, which activates or deactivates an alarm."""
     REVISION_JUMP = 6
-    """Raises the revision when a cluster starts from copies of its data directories. This skips the revisions, session
-    ids and auth revisions that the cluster may have used after the copies were made. The command has no payload, and
-    only appears in the `context` field of the conf change that records the use of the copies.
+    """Takes the place of CLUSTER_START when a cluster with a voter of 0.11.0 starts from file copies. It skips
+    `JUMP_SIZE` revisions, session ids and auth revisions, and has no payload.
+    """
+    CLUSTER_START = 7
+    """A `ClusterStart`, which keeps a cluster from reusing the sessions, logins and revisions of an earlier one. It
+    only appears in the `context` field of the conf change that forms a cluster or registers its copied directories.
     """
     LEASE_GRANT = 8
     """A `LeaseGrantRequest` whose ID the proposing node has filled in."""
@@ -146,6 +151,11 @@ def context_with_command(kind: CommandKind, payload: bytes) -> bytes:
 
 
 JUMP_CONTEXT = context_with_command(CommandKind.REVISION_JUMP, b"")
+
+
+def is_start_context(context: bytes) -> bool:
+    """Return whether the `context` field of a conf change holds a CLUSTER_START or a REVISION_JUMP."""
+    return bool(context) and context[0] in (CommandKind.CLUSTER_START, CommandKind.REVISION_JUMP)
 
 
 def groups_in_context(context: bytes) -> tuple[Group, ...]:

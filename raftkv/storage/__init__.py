@@ -12,6 +12,7 @@ The *state* is the state machine's data. A node's data directory contains:
     log.reached-<n> LogMarker        An empty file. If <n> is ahead of log/, an older copy has been put back.
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
                                      Each received snapshot gets a new number <n>. log/ records which one is current.
+    owns-state-<n>  own_files        An empty file: the node has created state-<n>/, and so may delete it.
     disk-alarm      DiskAlarm        An empty file that exists during this node's NOSPACE alarm for full disks.
     disk-alarm-ID   DiskAlarm        The same for an alarm that the member ID has raised.
     last-backup     LastBackup       When the last backup was taken from this node, in seconds since 1970. Optional.

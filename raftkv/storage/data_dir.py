@@ -1,8 +1,8 @@
 """The *data directory*, a node's folder: file permissions, naming of state directories, and cleanup.
 
 A *state directory* holds the state machine's database. The Raft log records which one is in use. At startup, any other
-state directory is an unfinished or obsolete *leftover*. Cleanup removes those and temporary copies. It keeps
-a partly received snapshot, so that the snapshot's transfer can resume.
+state directory that the node has claimed is an unfinished or obsolete *leftover*. Cleanup removes those and temporary
+copies. It keeps a partly received snapshot, so that the snapshot's transfer can resume.
 
 The directory may hold the user's files too. `raftkv.common.node_files` lists the names of the node's own files.
 """
@@ -10,18 +10,33 @@ The directory may hold the user's files too. `raftkv.common.node_files` lists th
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
-from raftkv.common.node_files import DATABASE, SCRATCH, STATE_NAME, STORE, TRANSFERS, file_in_the_way, is_database
+from raftkv.common.node_files import (
+    DATABASE,
+    SCRATCH,
+    STATE_CLAIMS,
+    STATE_NAME,
+    STORE,
+    TRANSFERS,
+    file_in_the_way,
+    is_database,
+)
 from raftkv.common.own_files import (
+    CLAIM_PREFIX,
     Names,
+    claim_folder,
     entries,
+    is_claimed,
     is_plain_file,
-    remove_if_empty,
+    removable_entries,
+    remove_claimed_folder,
+    remove_folder,
     remove_own_file,
     remove_own_files,
     restrict_folder,
@@ -144,15 +159,18 @@ def remove_node(data_dir: Path) -> None:
     log_marker.remove_markers(data_dir)
     remove_own_files(data_dir, SCRATCH | TRANSFERS)
     watermark = data_dir / "log.watermark"
-    found = entries(data_dir, STORE)
+    found = removable_entries(data_dir, STORE)
+    claims = [file for file in found.files if STATE_CLAIMS.has_file(file.name)]
     for file in found.files:
-        if file != watermark:
+        if file not in (watermark, *claims):
             file.unlink()
     if owner := Watermark.owner(watermark):
         Watermark.create(watermark, *owner).close()
     sync_directory(data_dir)
     for database in found.folders:
         remove_database(database)
+    for claim in claims:
+        claim.unlink()
     watermark.unlink(missing_ok=True)
 
 
@@ -200,10 +218,13 @@ def take_damage_note(data_dir: Path) -> str:
 
 
 def state_directories(data_dir: Path) -> list[Path]:
-    """Return the finished state directories that contain any LevelDB file, the oldest first."""
+    """Return the finished state directories that contain any LevelDB file, the oldest first.
+
+    If the node has claimed any of them, the others are an operator's copies, and are left out.
+    """
     folders = entries(data_dir, Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
     states = {*filter(database_files, folders), *linked_states(data_dir)}
-    return sorted(states, key=lambda path: (len(path.name), path.name))
+    return sorted(set(filter(is_claimed, states)) or states, key=lambda path: (len(path.name), path.name))
 
 
 def linked_states(data_dir: Path) -> list[Path]:
@@ -215,17 +236,25 @@ def linked_states(data_dir: Path) -> list[Path]:
     return [link for link in links if re.fullmatch(STATE_NAME, link.name) and is_database(link)]
 
 
+def is_operators_copy(state: Path) -> bool:
+    """Return whether a state directory lacks a claim, in a data directory where a node has made claims."""
+    return not is_claimed(state) and bool(entries(state.parent, STATE_CLAIMS).files)
+
+
 def next_state_name(data_dir: Path) -> str:
-    """Return a name for a new state directory, with a higher number than all existing ones."""
+    """Return an unused name for a new state directory, with a higher number than the node's other states have."""
     # A user's file with a state directory's name counts too, because the new directory must not take that name.
-    names = [path.name for path in data_dir.iterdir() if _STATES.inside(path.name)]
-    numbers = [int(name.removeprefix("state-").removesuffix(".tmp")) for name in names]
-    return f"state-{max(numbers, default=0) + 1}"
+    taken = {data_dir / path.name.removesuffix(".tmp") for path in data_dir.iterdir() if _STATES.inside(path.name)}
+    # Counting on from a copy such as state-20270105 would make the node's own state look like the next day's copy.
+    numbers = [int(state.name.removeprefix("state-")) for state in taken if not is_operators_copy(state)]
+    names = (f"state-{number}" for number in itertools.count(max(numbers, default=0) + 1))
+    return next(name for name in names if data_dir / name not in taken)
 
 
 def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
     """Remove the unused states, the temporary copies, and the file `recovered-from`. Return the removed folders' names.
 
+    The current state is claimed, because a first start, a restore or an earlier release has left it without a claim.
     The caller must have the Raft log open, which locks `data_dir`. The directories to remove must not be in use.
 
     Args:
@@ -233,13 +262,25 @@ def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
         state_name: the name of the current state directory.
     """
     remove_own_file(data_dir / RECOVERED_FROM_NAME)
-    leftovers = entries(data_dir, SCRATCH | Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
+    claim_folder(data_dir / state_name)
+    claims = entries(data_dir, STATE_CLAIMS).files
+    claimed = [data_dir / claim.name.removeprefix(CLAIM_PREFIX) for claim in claims]
     # Compare real paths, because a symbolic link may give a database in use a second name.
     in_use = {os.path.realpath(data_dir / name) for name in ("log", state_name)}
-    leftovers = {folder: names for folder, names in leftovers.items() if os.path.realpath(folder) not in in_use}
+    states = [folder for folder in claimed if os.path.realpath(folder) not in in_use]
+    scratch = {
+        folder: names
+        for folder, names in entries(data_dir, SCRATCH).folders.items()
+        if os.path.realpath(folder) not in in_use
+    }
+    leftovers = sorted(filter(Path.exists, [*states, *scratch]))
+    for folder in states:
+        # The folder `state-1` may be a link to another disk, which `remove_claimed_folder` does not follow.
+        if folder.name in STORE.fixed:
+            remove_own_files(folder, DATABASE)
+        remove_claimed_folder(folder, DATABASE)
     # A snapshot worker process from the node's previous run may briefly keep writing to a .tmp directory, which makes
     # the removal fail. The next startup finishes the cleanup.
-    for folder, names in leftovers.items():
-        remove_own_files(folder, names)
-        remove_if_empty(folder)
+    for folder, names in scratch.items():
+        remove_folder(folder, names)
     return [folder.name for folder in leftovers if not folder.exists()]

@@ -175,7 +175,7 @@ def is_unused_recovery(directory: Path) -> bool:
     return _replaced_id(directory) is not None
 
 
-def has_node_run(directory: Path) -> bool:
+def _has_node_run(directory: Path) -> bool:
     """Return whether `directory` has files that a node writes when it starts, and that a restore does not write."""
     identity_files = (directory / identity_file.FILE_NAME, directory / identity_file.SPARE_NAME)
     return any(map(Path.exists, identity_files)) or bool(marked_batches(directory))
@@ -185,7 +185,7 @@ def _replaced_id(directory: Path) -> str | None:
     with contextlib.suppress(OSError, ValueError):
         replaced_id = (directory / RECOVERED_FROM_NAME).read_text()
         # `recovered-from` can remain although a node has run here, so look for other signs of a start.
-        if not has_node_run(directory):
+        if not _has_node_run(directory):
             return replaced_id
     return None
 

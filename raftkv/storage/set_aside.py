@@ -92,6 +92,19 @@ def _is_ours(directory: Path) -> bool:
     return any(own_files(directory, SET_ASIDE)) or not any(foreign_paths(directory, SET_ASIDE))
 
 
+def _is_copy(evidence: Path) -> bool:
+    """Return whether an operator has named this directory, because its facts belong to another name."""
+    try:
+        facts = read_facts(evidence)
+        return facts is not None and evidence.name != _evidence_name(facts)
+    except (OSError, ValueError, KeyError):
+        return False
+
+
+def _evidence_name(facts: Mapping[str, Any]) -> str:
+    return f"evidence-{facts['term']}-{facts['index']}"
+
+
 def open_evidence(data_dir: Path) -> StateStore | None:
     """Open the most recently quarantined state for reading. Return None if it is missing or cannot be opened.
 
@@ -186,8 +199,8 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
         while (target / _MARKER_FILE).exists():
             target = target.with_name(f"{target.name}-again")
     else:
-        target = data_dir / f"evidence-{facts['term']}-{facts['index']}"
-        others = [path for path in _directories(data_dir, EVIDENCE_NAME) if path != target]
+        target = data_dir / _evidence_name(facts)
+        others = [path for path in _directories(data_dir, EVIDENCE_NAME) if path != target and not _is_copy(path)]
         older_dirs = sorted(others, key=lambda path: path.stat().st_mtime)
         # Remove the oldest evidence, so that at most `EVIDENCE_MAX` directories remain, including `target`.
         for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:

@@ -38,7 +38,7 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.common.node_files import DATABASE
-from raftkv.common.own_files import remove_folder
+from raftkv.common.own_files import remove_claimed_folder
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import (
@@ -437,7 +437,7 @@ class StateStore:
             # A compaction would wait without the GIL, but it writes tables for which the disk's budget has no space.
             self._engine.close()
             # If any files remain, the next start removes them.
-            remove_folder(self.path, DATABASE)
+            remove_claimed_folder(self.path, DATABASE)
 
     def _sync(self) -> None:
         self._engine.raise_if_poisoned()

@@ -62,6 +62,6 @@ def move(cluster: Cluster, kind: str, command: Sequence[str], folder: Path) -> C
             etcdutl = Etcdctl((), program=etcd_program(kind, "etcdutl"))
             etcdutl(*restore, f"--initial-advertise-peer-urls=https://{layout.peer(node)}")
         else:
-            run_raftkv(*restore, code=0)
+            run_raftkv(*restore, "--keep-revision", code=0)
     cluster.local.restart("all", command=command, timeout_s=120)
     return Cluster(kind, cluster.local)

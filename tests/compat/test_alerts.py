@@ -673,15 +673,26 @@ def test_a_disk_fills(virtual, fires, name):
 
 @tries("mixed_versions")
 def test_one_member_is_not_upgraded(virtual, fires, monkeypatch, name, operator):
-    """n3 greets its peers with the previous feature level, until it is "upgraded" and restarted."""
+    """Each node greets its peers with the previous feature level, until it is "upgraded" and restarted.
+
+    All nodes begin at that level, because a cluster that the current version has formed refuses older nodes.
+    """
 
     def greeting(admission_check, *arguments, original=AdmissionCheck.greeting, **options):
         own = original(admission_check, *arguments, **options)
         return replace(own, level=own.level - 1) if own.address in outdated else own
 
-    outdated = {"127.0.0.3:2380"}
+    async def upgrade_two():
+        await start(virtual)
+        for member in virtual.members[:2]:
+            await member.crash()
+            outdated.remove(member.config.listen_peer)
+            member.start()
+            await asyncio.sleep(5)
+
+    outdated = {f"127.0.0.{number}:2380" for number in (1, 2, 3)}
     monkeypatch.setattr(AdmissionCheck, "greeting", greeting)
-    fires(start(virtual))
+    fires(upgrade_two())
     operator.find(name)
     operator.run("endpoint status")
     operator.is_told("Finish the upgrade")

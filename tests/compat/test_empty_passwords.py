@@ -1,4 +1,4 @@
-"""Tests which passwords are valid after a request without a password. raftkv follows etcd 3.5, and 3.4 differs.
+"""Tests which passwords are valid after a request without a password. Unlike etcd, raftkv never accepts an empty one.
 
 The requests go to the JSON gateway. `http` returns the status and the text of a response.
 """
@@ -58,14 +58,13 @@ def as_root(cluster: Cluster, path: str, **fields: Any) -> None:
         ("emptied", [{"password": ""}], []),
         ("set again", [{}, {"password": "new"}], ["new"]),
         ("hash", [{"hashedPassword": hashed(b"new")}], ["new"]),
-        ("hash of the empty one", [{"hashedPassword": hashed(b"")}], [""]),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_changes(protected: Cluster, name: str, changes: list[dict[str, str]], valid: list[str]) -> None:
     """A user begins with the password "old", and each of `changes` is a request to change it.
 
-    A change to the empty password leaves the user without any valid password. Only a hash can set the empty one.
+    A change to the empty password leaves the user without any valid password.
     """
     as_root(protected, "add", name=name, password="old")
     for fields in changes:
@@ -73,10 +72,23 @@ def test_changes(protected: Cluster, name: str, changes: list[dict[str, str]], v
     assert valid_passwords(protected, name) == valid
 
 
-def test_a_user_who_is_added_with_the_empty_password_has_it_until_a_change(protected: Cluster) -> None:
-    """A change without a password removes the empty password, and ends the user's tokens."""
-    as_root(protected, "add", name="open")
-    token = log_in(protected, "open", "")
+@pytest.mark.parametrize("how", ["add", "changepw"])
+def test_only_etcd_accepts_a_stored_empty_password(protected: Cluster, how: str) -> None:
+    """A user is added with the empty password, or is given its hash. bcrypt takes a NUL byte for that password too."""
+    name = f"open by {how}"
+    as_root(protected, "add", name=name, password="" if how == "add" else "old")
+    if how == "changepw":
+        as_root(protected, "changepw", name=name, hashedPassword=hashed(b""))
+    is_etcd = protected.kind != "raftkv"
+    assert valid_passwords(protected, name) == ([""] if is_etcd else [])
+    assert bool(log_in(protected, name, "\0")) == is_etcd
+    as_root(protected, "changepw", name=name, password="new")
+    assert valid_passwords(protected, name) == ["new"]
+
+
+def test_a_change_without_a_password_ends_the_users_tokens(protected: Cluster) -> None:
+    as_root(protected, "add", name="open", password="old")
+    token = log_in(protected, "open", "old")
     assert http(protected.endpoints[0], "/v3/auth/user/get", {"name": "open"}, token=token)[0] == 200
     as_root(protected, "changepw", name="open")
     assert not log_in(protected, "open", "")

@@ -183,11 +183,7 @@ def test_raftkv_restores_what_etcdctl_saved(
     options = ["--name", "n1", "--data-dir", str(tmp_path / "data"), "--initial-cluster", "n1=127.0.0.1:1"]
     done = run_raftkv("snapshot", "restore", tmp_path / "saved", *options)
     assert done.returncode == 0, done.stderr
-    if raftkv_or_etcd.kind == "raftkv":
-        assert not done.stderr
-    else:
-        # The import of etcd's snapshot comes with advice about its revisions.
-        assert "--bump-revision" in done.stderr
+    assert not done.stderr
     assert int(re.search(r"of the backup: (\d+)", done.stdout)[1]) >= at
 
 

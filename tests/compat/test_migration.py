@@ -216,7 +216,9 @@ def test_a_round_trip_changes_nothing(store, tmp_path, seed):
         snapshot = store.save("from-etcd")
     key_count = before[before["revision"]].count
     assert f", {before['revision']}, {key_count}, " in raftkv("snapshot", "status", snapshot).stdout
-    assert f"{key_count} keys" in raftkv("snapshot", "restore", snapshot, *store.flags("raftkv")).stdout
+    assert (
+        f"{key_count} keys" in raftkv("snapshot", "restore", snapshot, "--keep-revision", *store.flags("raftkv")).stdout
+    )
     with store.serving(NODE, "raftkv"):
         assert everything(store, compact_revision) == before
         compact_revision = random_history(store, choose, 300)
@@ -234,8 +236,8 @@ def test_a_round_trip_changes_nothing(store, tmp_path, seed):
 def test_a_change_to_the_empty_password_keeps_its_meaning(store, tmp_path):
     """A change to the empty password opens the account on etcd 3.4, but locks it on 3.5 and on raftkv.
 
-    anna's password is emptied on etcd, and that of the user "long" on raftkv. Each account stays as it is through the
-    moves.
+    anna's password is emptied on etcd, and that of the user "long" on raftkv. raftkv rejects every empty password,
+    but each account is as it was when it is back on etcd.
     """
 
     def empty(name):
@@ -252,9 +254,9 @@ def test_a_change_to_the_empty_password_keeps_its_meaning(store, tmp_path):
     with store.serving(store.etcd, "etcd"):
         add_users(store)
         snapshot = empty("anna")
-    raftkv("snapshot", "restore", snapshot, *store.flags("raftkv"))
+    raftkv("snapshot", "restore", snapshot, "--keep-revision", *store.flags("raftkv"))
     with store.serving(NODE, "raftkv"):
-        assert can_log_in("anna") == is_open
+        assert can_log_in("anna") is False
         backup = empty("long")
     store.restore_for_etcd(backup)
     with store.serving(store.etcd, "back"):
@@ -285,9 +287,9 @@ def test_etcdctls_backup_keeps_quotas_until_etcd_has_written_to_it(store, tmp_pa
         revision = store.call("KV", "Put", key=b"team/a", value=b"new").header.revision
         later = store.save("later")
     for name, file in (("saved", later), ("copied", tmp_path / "back/member/snap/db")):
-        output = raftkv("snapshot", "restore", file, "--skip-hash-check", *store.flags(name)).stdout
+        output = raftkv("snapshot", "restore", file, "--skip-hash-check", "--keep-revision", *store.flags(name)).stdout
         assert "Imported from etcd" in output
-        assert f"(of the backup: {revision})" in output
+        assert f"(revision of the backup: {revision})" in output
 
 
 def test_a_revision_without_a_change_reaches_etcd(store, tmp_path):
@@ -323,7 +325,14 @@ def test_a_held_lock_expires_after_the_move_and_the_next_token_is_greater(store,
         token = store.call("KV", "Put", key=b"job/ab", lease=0xAB).header.revision
         # Saving a snapshot makes etcd write its database file.
         store.save("unused")
-    raftkv("snapshot", "restore", tmp_path / "etcd/member/snap/db", "--skip-hash-check", *store.flags("raftkv"))
+    raftkv(
+        "snapshot",
+        "restore",
+        tmp_path / "etcd/member/snap/db",
+        "--skip-hash-check",
+        "--keep-revision",
+        *store.flags("raftkv"),
+    )
     with store.serving(NODE, "raftkv"), Client(store.address) as client:
         assert client.get("job/ab", revision=token).lease == 0xAB
         with client.lock("job", timeout=60) as lock:

@@ -188,10 +188,11 @@ def back_up(guest: Guest) -> None:
     assert guest.run(f"stat -c %a {backup}") == "600"
 
 
-def restore_with_bump(guest: Guest, bump: int) -> None:
+def finish_restore(guest: Guest) -> None:
     """Take the page's steps from the restore of the volumes on. The cluster must then have the backup's data."""
-    report = guest.run(block("Restore with Compose", 1).replace("BUMP=1000000000", f"BUMP={bump}"))
-    restored = re.findall(r"Restored (n\d) .* (of cluster \w+, revision \d+)", report)
+    began_us = int(guest.run("date +%s")) * 1_000_000
+    report = guest.run(block("Restore with Compose", 1))
+    restored = re.findall(r"Restored (n\d) .* (of cluster \w+ .revision of the backup: \d+)", report)
     assert [node for node, _ in restored] == list(NODES), report
     assert len({result for _, result in restored}) == 1, report
     report = guest.fails(block("Restore with Compose", 2))
@@ -200,7 +201,7 @@ def restore_with_bump(guest: Guest, bump: int) -> None:
     # An emulated disk may be slow.
     assert findings - {"slow_disk"} == {"exposed"}, report
     assert greeting(guest) == "hello"
-    assert int(guest.run(sdk("print(client.put('greeting', 'hello').revision)"))) > bump
+    assert int(guest.run(sdk("print(client.put('greeting', 'hello').revision)"))) > began_us
 
 
 def restore(guest: Guest) -> None:
@@ -212,24 +213,22 @@ def restore(guest: Guest) -> None:
     guest.run(block("Restore with Compose", 0))
     for node in NODES:
         assert inspect(guest, node)["State"]["ExitCode"] == 0
-    restore_with_bump(guest, 1_000_000_000)
+    finish_restore(guest)
     for node in NODES:
         guest.run(f"docker exec raftkv-{node}-1 sh -c 'test -d /var/lib/raftkv/data/replaced-*/log'")
 
 
 def restore_again(guest: Guest) -> None:
-    """Restore the same backup with the same bump, and follow the warning."""
+    """Restore the same backup with the same commands, which must raise the revision again."""
     guest.run(block("Restore with Compose", 0))
-    report = guest.run(block("Restore with Compose", 1))
-    assert re.findall(r"on all nodes with --bump-revision (\d+)", report) == ["2000000000"] * 3, report
-    restore_with_bump(guest, 2_000_000_000)
+    finish_restore(guest)
 
 
 def restore_without_volumes(guest: Guest) -> None:
     guest.run(f"{PATIENT_COMPOSE} down --volumes")
     assert guest.run("docker volume ls --quiet") == ""
     guest.run(block("Restore with Compose", 0))
-    restore_with_bump(guest, 3_000_000_000)
+    finish_restore(guest)
 
 
 def roll_back_and_upgrade(guest: Guest) -> None:

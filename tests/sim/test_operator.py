@@ -153,7 +153,7 @@ def the_term_of_a_copy_rises_by_one(patch: pytest.MonkeyPatch) -> None:
 
 def copies_repeat_revisions(patch: pytest.MonkeyPatch) -> None:
     """A cluster that starts from copied directories does not raise its revision, so it uses revisions again."""
-    patch.setattr(check, "JUMP_CONTEXT", b"")
+    patch.setattr(check, "JUMP_SIZE", 0)
 
 
 def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:

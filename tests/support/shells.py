@@ -26,7 +26,8 @@ import os, signal, sys
 name = sys.argv[1] if sys.argv[1:] else "step"
 if sys.argv[2:]:
     os.posix_spawnp(sys.argv[2], sys.argv[2:], os.environ, setpgroup=0)
-wanted = {each for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM) if signal.getsignal(each) != signal.SIG_IGN}
+noted = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT)
+wanted = {each for each in noted if signal.getsignal(each) != signal.SIG_IGN}
 signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
 def note(suffix, text):
     with open(name + suffix, "a") as notes:
@@ -82,7 +83,8 @@ class Shell:
         raftkv's exit code goes to the file `code`, and its errors to `stderr`.
         """
         command = self.command(script, *options, **how)
-        line = f"trap : INT HUP; {{ trap : INT HUP; {command} 2> stderr; echo $? > code; }} | ./step neighbour"
+        trap = "trap : INT HUP QUIT"
+        line = f"ulimit -c 0; {trap}; {{ {trap}; {command} 2> stderr; echo $? > code; }} | ./step neighbour"
         self.open("sh", "-c", line, in_terminal=in_terminal)
         self.pid("neighbour")
 
@@ -131,6 +133,8 @@ class Shell:
             self.client.revoke_lease(self.client.get(self.read("key")).lease)
         elif how == "SIGINT" and self.in_terminal:
             self.type("\x03")
+        elif how == "SIGQUIT" and self.in_terminal:
+            self.type("\x1c")
         elif how == "SIGHUP" and self.in_terminal:
             # A login shell does this when its terminal closes.
             os.killpg(os.getpgid(runner), signal.SIGHUP)

@@ -12,7 +12,7 @@ from raftkv.cli.common.calls import call_cluster
 from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import Settings, SuggestingGroup, client_command
 from raftkv.cli.common.passwords import hide_password, hide_password_in_name, read_new_password
-from raftkv.cli.common.ranges import parse_key_range
+from raftkv.cli.common.ranges import all_option, check_all_keys_are_meant, parse_key_range
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_response
 from raftkv.client.for_cli import (
@@ -249,18 +249,24 @@ def role_list(settings: Settings) -> None:
 @click.argument("range_end", required=False)
 @_prefix_option
 @_from_key_option
+@all_option
 @client_command
 def grant_permission(
-    settings: Settings, role_name: str, access: Access, key: str, range_end: str | None, prefix: bool, from_key: bool
+    settings: Settings,
+    role_name: str,
+    access: Access,
+    key: str,
+    range_end: str | None,
+    prefix: bool,
+    from_key: bool,
+    allow_all: bool,
 ) -> None:
-    """Let a role read or write a key, a range or a prefix. The empty prefix matches all keys."""
+    """Let a role read or write a key, a range or a prefix. For all keys, write `'' --prefix --all`."""
+    check_all_keys_are_meant(key, is_open_ended=prefix or from_key or bool(range_end), allow_all=allow_all)
     start, end = _permission_range(key, range_end, prefix, from_key)
     permission = auth_pb2.Permission(permType=PERMISSION_TYPES[access], key=start, range_end=end)
     request = auth_pb2.AuthRoleGrantPermissionRequest(name=role_name, perm=permission)
     _write_and_confirm(settings, methods.ROLE_GRANT_PERMISSION, request, f"Role {role_name} updated")
-    # An empty KEY may be an accident, such as an unset shell variable.
-    if not key and end == FROM_KEY:
-        click.echo("Warning: KEY is empty, so this permission is for all keys", err=True)
 
 
 @role.command("revoke-permission")

@@ -8,7 +8,7 @@ peers whose lineage differs from its own.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 
 from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.maintenance_pb2 import StatusResponse
@@ -19,8 +19,8 @@ from raftkv.common.conditions import CONDITIONS, RECOVER
 ANOTHER_HISTORY = CONDITIONS["another_history"]
 _EMPTY_REVISION = 1
 _ASK_FOR_ADDRESS = (
-    "If there was another restore or recovery before this one, first add the client address of {} to --endpoints, so "
-    "that doctor can compare the revisions."
+    "If the serving members have returned to their data from before a restore or recovery, first add the client "
+    "address of {} to --endpoints, so that doctor can compare the revisions."
 )
 _CHOOSE = (
     "Start the members that are down: the cluster resumes if a majority of its voters has the same data. Otherwise "
@@ -44,7 +44,6 @@ class _Stalemate:
 class _View:
     """What one node that reports `another history` knows about the lineages of the members."""
 
-    revision: int
     members: tuple[Member, ...]
     rivals: list[Member]
     """The peers of other lineages."""
@@ -99,8 +98,7 @@ def _warning_of_reuse(survey: Survey, name: str) -> str:
             return (
                 f"The serving members are issuing revisions and fencing tokens that {name} has already reached. To "
                 "keep their data without that, stop all programs that write, save a backup from a serving member, and "
-                "restore all nodes from it with a --bump-revision that takes them well beyond revision "
-                f"{status.header.revision}. Use the next command instead only if no client or other system remembers "
+                "restore all nodes from it. Use the next command instead only if no client or other system remembers "
                 "those revisions. "
             )
     return ""
@@ -137,11 +135,10 @@ def _find_stalemate(survey: Survey) -> _Stalemate | None:
     if not reporters or survey.has_leader or not survey.voters or unknown_count > len(survey.voters) // 2:
         return None
     involved = frozenset(leaderless)
-    revisions = {status.header.member_id: status.header.revision for _, status, _ in survey.nodes}
     for view in views:
         if view.rivals and len(view.restored) > len(view.members) // 2:
             summary = f"Its data differs from the restored data of {_listed(view.restored)}, so no node serves."
-            return _Stalemate(involved, _names(view.rivals), summary, _remedy_for(view, revisions))
+            return _Stalemate(involved, _names(view.rivals), summary, _remedy_for(view))
     summary = "The members' data comes from different bootstraps, restores or recoveries, and no node serves."
     return _Stalemate(involved, tuple(name for name, _, _ in reporters), summary, _CHOOSE)
 
@@ -152,27 +149,19 @@ def _view_of(status: StatusResponse, members: tuple[Member, ...]) -> _View:
     # that member has connected to it.
     is_restored = status.header.revision > _EMPTY_REVISION and not _has_formed(members)
     restored = [each for each in members if each.name and each not in rivals] if is_restored else []
-    return _View(status.header.revision, members, rivals, restored)
+    return _View(members, rivals, restored)
 
 
-def _remedy_for(view: _View, revisions: Mapping[int, int]) -> str:
-    """Return the remedy for the rivals of a restored majority. `revisions` has the revision of each node, by its id."""
+def _remedy_for(view: _View) -> str:
+    """Return the remedy for the rivals of a restored majority."""
     rivals = _listed(view.rivals)
     restored = _listed(view.restored)
     keep_rivals = f"To keep the data of {rivals} instead, stop all nodes and run {RECOVER} on that data."
-    if (highest := max(revisions.get(each.ID, 0) for each in view.rivals)) > view.revision:
-        return (
-            f"Stop {restored} first, because they would issue revisions and fencing tokens that {rivals} has already "
-            f"reached. Then stop {rivals}, and restore all nodes with a --bump-revision that takes them well beyond "
-            f"revision {highest}. {keep_rivals}"
-        )
-    steps = []
-    if any(each.ID not in revisions for each in view.rivals):
-        steps.append(_ASK_FOR_ADDRESS.format(rivals))
-    steps.append(
+    restore_rivals = (
         f"Stop {rivals}, repeat there the `raftkv snapshot restore` or `raftkv recover` that you ran for {restored}, "
         "changing only --name and --data-dir, and start it again."
     )
+    steps = [restore_rivals]
     # The founding members are the first majority by name. A member whose name is unknown may be among them.
     founders = sorted(view.members, key=lambda each: each.name)[: len(view.members) // 2 + 1]
     if all(each in view.restored for each in founders):

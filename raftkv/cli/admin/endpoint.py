@@ -98,7 +98,8 @@ def health(settings: Settings, all_members: bool) -> int:
 
     The command makes a linearizable read at each endpoint, and lists the active alarms. The exit code is 1 if a read
     fails or an alarm is active. With --cluster, it is also 1 if a member has lost its vote, such as a node that has
-    come back with an empty disk. A learner is healthy.
+    come back with an empty disk, or has published no client address within --timeout. A learner is healthy, and one
+    that was added with --learner need not have been started.
 
     Two alarms are only reported on stderr, and do not make an endpoint unhealthy. One is LOST_WRITES. The other is a
     CORRUPT alarm about another member. If you lack permission to read the key `health`, however, every CORRUPT alarm
@@ -107,15 +108,20 @@ def health(settings: Settings, all_members: bool) -> int:
     For a local cluster, the command also lists the nodes that are down or paused, and says how to bring them back.
     """
     from raftkv.cli.admin.node_health import Health, alarms_text, check_health, check_votes
-    from raftkv.cli.admin.targets import target_endpoints
-    from raftkv.cli.common.calls import query_endpoints
+    from raftkv.cli.admin.targets import health_targets, name_of
+    from raftkv.cli.common.calls import endpoint_addresses, query_endpoints
 
+    addresses, missing_members = health_targets(settings) if all_members else (list(endpoint_addresses(settings)), [])
     results = [
         (endpoint, result if isinstance(result, Health) else Health(result.message))
-        for endpoint, result in query_endpoints(settings, target_endpoints(settings, all_members), check_health)
+        for endpoint, result in query_endpoints(settings, addresses, check_health)
     ]
     if all_members:
         results = check_votes(settings, results)
+    for member in missing_members:
+        silence = f"it has published no client address in {settings.timeout_s:g} s"
+        advice = f"start the node at {','.join(member.peerURLs)}, or see its log if it runs"
+        results.append((name_of(member), Health(f"{silence}; {advice}")))
     entries = []
     for endpoint, checked in results:
         took = "" if checked.took_s is None else f"{checked.took_s * 1000:.6f}ms"
@@ -142,7 +148,7 @@ def health(settings: Settings, all_members: bool) -> int:
         table=(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows),
     )
     unhealthy = {entry["endpoint"] for entry in entries if not entry["health"]}
-    _print_next_steps(settings, [entry["endpoint"] for entry in entries], unhealthy)
+    _print_next_steps(settings, addresses, unhealthy.intersection(addresses))
     return 0 if all(entry["health"] for entry in entries) else 1
 
 

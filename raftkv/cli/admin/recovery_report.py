@@ -17,8 +17,7 @@ from raftkv.common.own_files import foreign_paths
 from raftkv.common.user_text import shell_word
 
 if TYPE_CHECKING:
-    from raftkv.server.recovery.replaced_data import ReplacedData
-    from raftkv.server.recovery.restore import Mended, Recovered, RestoreConfig, Restored
+    from raftkv.server.recovery.restore import Mended, Recovered, RestoreConfig
     from raftkv.server.recovery.survivors import OldClusterSummary
 
 
@@ -39,7 +38,7 @@ def report(recovered: Recovered) -> str:
             "What may be missing:",
             *_indented(_describe_possible_loss(survivor)),
             "",
-            f"Created {config.data_dir}: node {config.name}, {membership}, at revision {recovered.restored.revision}.",
+            f"Created {config.data_dir}: node {config.name}, {membership}.",
             *([f"  old data   moved to {recovered.restored.replaced}"] if recovered.restored.replaced else []),
             *_indented(describe_moved_files(recovered.restored.replaced)),
             *_indented(_effects_on_clients(recovered)),
@@ -130,31 +129,6 @@ def describe_moved_files(replaced: Path | None) -> Iterator[str]:
     if paths:
         yield "These files are not raftkv's, and were moved with the old data:"
         yield from (f"  {path}" for path in paths)
-
-
-def describe_reused_revisions(replaced: ReplacedData, restored: Restored) -> Iterator[str]:
-    """Yield a warning if the new data begins below a revision of the replaced data, or a note if that is unknown."""
-    from raftkv.server.recovery.replaced_data import bump_beyond
-
-    for directory, problem in replaced.problems.items():
-        yield (
-            f"Note: the last revision of {directory} is unknown ({problem}). If that data comes from an earlier "
-            "restore or recovery, see docs/operate/recovery.md#choose-the-revision-bump."
-        )
-    used_revision, directory = max(((each, path) for path, each in replaced.revisions.items()), default=(0, Path()))
-    if used_revision <= restored.revision:
-        return
-    yield (
-        f"Warning: the data in {directory} has reached revision {used_revision}, but the new data begins at "
-        f"{restored.revision}. The cluster would issue revisions and fencing tokens a second time."
-    )
-    if bump := bump_beyond(used_revision, restored.backup_revision):
-        yield (
-            f"Before you start the cluster, repeat this command on all nodes with --bump-revision {bump}. If the nodes "
-            "name different values, use the highest on all of them."
-        )
-    else:
-        yield "The difference exceeds the highest --bump-revision. To avoid the repetition, use a later backup."
 
 
 def _next_steps(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[str]:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Collection, Iterator
+import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,9 +26,6 @@ from raftkv.common.private_files import temporary_umask
 if TYPE_CHECKING:
     from raftkv.server.recovery.restore import Converted, Restored
 
-# The default amount by which a restore raises the revision. etcd's documentation uses the same value.
-_BUMP_REVISION_DEFAULT = 1_000_000_000
-
 _data_dir_option = click.option(
     "--data-dir",
     required=True,
@@ -39,7 +37,7 @@ _replace_option = click.option(
     "--replace",
     is_flag=True,
     help="Replace the data of the stopped node in --data-dir, once the new data is complete. The old data is kept in "
-    "a subdirectory replaced-…. The command warns if that data has a higher revision than the new data.",
+    "a subdirectory replaced-….",
 )
 _token_option = click.option(
     "--initial-cluster-token",
@@ -47,6 +45,16 @@ _token_option = click.option(
     show_default=True,
     envvar="RAFTKV_INITIAL_CLUSTER_TOKEN",
     help="The cluster token, as for `raftkv node`. With a new token, old nodes cannot disturb the new cluster.",
+)
+_bump_option = click.option(
+    "--bump-revision",
+    type=int,
+    # etcd's documentation uses the same value.
+    default=1_000_000_000,
+    show_default=True,
+    metavar="REVISIONS",
+    help="An amount above the default is always added to the revision. You need one only if a clock is or was wrong. "
+    "If it carries the revision past the clock, later restores need a still greater one until the clock has caught up.",
 )
 _input_file = click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True)
 _file_argument = click.argument("file", type=_input_file)
@@ -112,12 +120,12 @@ def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
 )
 @_token_option
 @click.option(
-    "--bump-revision",
-    type=int,
-    metavar="REVISIONS",
-    help="Add this to the revision, and compact all history. It must be more than the number of revisions since the "
-    f"backup.  [default: {_BUMP_REVISION_DEFAULT}; none for a snapshot of etcd]",
+    "--keep-revision",
+    is_flag=True,
+    help="Keep the revision and the history of a snapshot of etcd. This is for a planned migration, in which no client "
+    "has written since the snapshot.",
 )
+@_bump_option
 @_skip_hash_option
 def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **options: Any) -> None:
     """Create a data directory for a new cluster from a backup.
@@ -127,10 +135,8 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
     Stop the old cluster first. Run this command once for each node; only --name and --data-dir differ. Then start the
     nodes with `raftkv node` and the same --name, --data-dir, --initial-cluster and --initial-cluster-token.
 
-    Locks and leases are restored too. New fencing tokens are greater than all tokens of the old cluster. To keep that
-    guarantee when you later restore the same backup or an older backup, use a larger --bump-revision.
-
-    A snapshot of etcd keeps its revision and history. If etcd has accepted writes since, give --bump-revision.
+    Locks and leases are restored too, but the history is not. The new cluster raises its revision to the time in
+    microseconds, so new fencing tokens are greater than all earlier ones, however often you restore.
 
     An existing --data-dir keeps its owner, group and mode, and the new files get that owner. It may be a mount point
     with its lost+found, or a symbolic link to a directory. If power fails during --replace, the node refuses to start
@@ -154,6 +160,7 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
         members = parse_initial_cluster(initial_cluster)
         config = RestoreConfig(name=name, data_dir=data_dir, initial_cluster=members, **options)
     with (
+        _config_errors_as_usage(),
         # Cleanup code must also run on SIGTERM and SIGHUP.
         exit_on_signals(),
         # The default mask of `temporary_umask` lets only the owner access the new files.
@@ -164,8 +171,8 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
     ):
         restored = restore_node(backup, config, show_progress)
     click.echo(
-        f"Restored {name} at {data_dir}: member {restored.node_id:x} of cluster {restored.cluster_id:x}, "
-        f"revision {restored.revision} (of the backup: {restored.backup_revision})"
+        f"Restored {name} at {data_dir}: member {restored.node_id:x} of cluster {restored.cluster_id:x} "
+        f"(revision of the backup: {restored.backup_revision})"
     )
     if restored.mended:
         click.echo("Warning: " + "\n".join(describe_mending(restored.mended)), err=True)
@@ -175,30 +182,23 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
             click.echo(line)
     if imported := restored.from_etcd:
         click.echo(f"Imported from etcd: {_contents(imported)}")
-        if not config.bump_revision:
-            imported.notes.append(
-                f"If clients of etcd have seen a revision above {imported.revision}, restore with --bump-revision "
-                f"{_BUMP_REVISION_DEFAULT} instead, or revisions and fencing tokens will repeat."
-            )
+        if config.keep_revision:
+            click.echo("The cluster will keep etcd's revision and history.")
+        else:
+            click.echo("The cluster will raise the revision and discard the history, as --keep-revision is not set.")
         _print_notes(imported)
-    if config.replace:
-        _warn_of_reused_revisions(data_dir, restored)
+    _warn_if_ahead_of_clock(restored)
 
 
-def _warn_of_reused_revisions(data_dir: Path, restored: Restored, sources: Collection[Path] = ()) -> None:
-    """Warn if the data that --replace has moved aside has a higher revision than the new data.
-
-    The directories in `sources` are not read, because the new data was made from them.
-    """
-    from raftkv.cli.admin.recovery_report import describe_reused_revisions
-    from raftkv.cli.signals import exit_on_signals
-    from raftkv.server.recovery.replaced_data import read_replaced_data
-
-    _show_step("Reading the revision of the previous data")
-    with exit_on_signals(), temporary_umask():
-        replaced = read_replaced_data(data_dir, ignored=sources)
-    for line in describe_reused_revisions(replaced, restored):
-        click.echo(line, err=True)
+def _warn_if_ahead_of_clock(restored: Restored) -> None:
+    """Warn if the new data's revision is too high for the clock to protect the next restore."""
+    if restored.least_revision > time.time_ns() // 1000:
+        click.echo(
+            "Warning: the new revision is ahead of this machine's clock, so another restore or recovery would repeat "
+            "fencing tokens unless it has a greater --bump-revision. If no clock is or was wrong, repeat this command "
+            "without that option.",
+            err=True,
+        )
 
 
 @click.command("export")
@@ -269,14 +269,7 @@ def _print_notes(converted: Converted) -> None:
     help="All nodes of the new cluster with their peer addresses. Defaults to only this node, at its old address.",
 )
 @_token_option
-@click.option(
-    "--bump-revision",
-    type=int,
-    default=_BUMP_REVISION_DEFAULT,
-    show_default=True,
-    metavar="REVISIONS",
-    help="Add this to the revision. It must be more than the number of revisions that OLD_DIR may lack.",
-)
+@_bump_option
 @click.option("--salvage", is_flag=True, help="If OLD_DIR is damaged, recover the readable part.")
 def recover(
     directories: tuple[Path, ...],
@@ -301,9 +294,6 @@ def recover(
     By default, the new cluster has one node. Start it with the options that the command prints, because the node
     rejects its old --initial-cluster. For a cluster of several nodes, give --initial-cluster and run this command once
     for each node, changing only --name and --data-dir.
-
-    If you recover the same OLD_DIR again after the new cluster has run, give a greater --bump-revision. Otherwise
-    revisions and fencing tokens will repeat.
 
     OLD_DIR may be mounted read-only. All directories must have the same lineage, that is, descend from the same
     bootstrap, restore or recovery. If they do not, recover each directory separately to see what it contains.
@@ -332,8 +322,7 @@ def recover(
         )
         recovered = recover_node(directories, config, _show_step)
     click.echo(report(recovered))
-    if replace:
-        _warn_of_reused_revisions(data_dir, recovered.restored, sources=[recovered.old_cluster.path])
+    _warn_if_ahead_of_clock(recovered.restored)
 
 
 def _show_step(step: str) -> None:

@@ -1,7 +1,8 @@
-"""Adds connection flags to the commands that raftkv suggests, and warns if `--` is missing before a child command."""
+"""Adds connection flags to the commands that raftkv suggests, and asks for a missing `--` before a child command."""
 
 from __future__ import annotations
 
+import itertools
 import re
 from pathlib import Path
 
@@ -51,25 +52,28 @@ def with_connection(text: str) -> str:
     return _COMMAND.sub(complete, text)
 
 
-def warn_of_options_after_command(ctx: click.Context, args: list[str], own_arguments: int) -> None:
-    """Warn if options follow the child COMMAND without a preceding `--`, because raftkv then reads them itself.
+def refuse_options_after_command(ctx: click.Context, args: list[str], own_arguments: int, advice: str) -> None:
+    """Refuse an option that follows the child COMMAND without a preceding `--`, because raftkv would read it itself.
 
-    `own_arguments` is the number of raftkv's positional arguments that come before COMMAND.
+    Args:
+        own_arguments: the number of raftkv's positional arguments that come before COMMAND.
+        advice: the end of the error message, which says where `--` goes.
     """
-    params = ctx.command.get_params(ctx)
-    with_value = {name for each in params if isinstance(each, click.Option) and not each.is_flag for name in each.opts}
-    words = iter(args)
+    if ctx.resilient_parsing:
+        return
+    options = [each for each in ctx.command.get_params(ctx) if isinstance(each, click.Option)]
+    known = {name for each in options for name in (*each.opts, *each.secondary_opts)}
+    with_value = {name for each in options if not each.is_flag for name in each.opts}
+    words = itertools.takewhile(lambda word: word != "--", args)
     argument_count = 0
-    options = []
     for word in words:
-        if word == "--":
-            break
+        name = word.partition("=")[0] if word.startswith("--") else word[:2]
         if word == "-" or not word.startswith("-"):
             argument_count += 1
         elif argument_count > own_arguments:
-            options.append(shell_word(word.partition("=")[0]))
+            raise click.UsageError(f"{shell_word(word.partition('=')[0])} would not reach COMMAND; {advice}", ctx)
+        elif name not in known:
+            # click reports the unknown option. The next word may be its value, and must not be taken for COMMAND.
+            return
         if word in with_value:
             next(words, None)
-    if options and not ctx.resilient_parsing:
-        text = f"Warning: raftkv reads {', '.join(options)} itself; to pass options to COMMAND, put -- before COMMAND"
-        click.echo(text, err=True)

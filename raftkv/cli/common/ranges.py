@@ -6,13 +6,17 @@ import sys
 
 import click
 
+all_option = click.option(
+    "--all", "allow_all", is_flag=True, help="Allow an empty KEY with --prefix or --from-key, which means all keys."
+)
+
 
 def argument_bytes(text: str) -> bytes:
     """Return the bytes that the user typed for this argument, even if they are not UTF-8."""
     return text.encode(sys.getfilesystemencoding(), "surrogateescape")
 
 
-def argument_text(data: bytes) -> str:
+def argument_text(data: bytes | bytearray) -> str:
     """Decode bytes as a command-line argument, which reverses `argument_bytes`.
 
     Unlike `os.fsdecode`, this function accepts any bytes on Windows too.
@@ -42,3 +46,19 @@ def parse_key_range(key: str, range_end: str | None, *, prefix: bool, from_key: 
 
         return start or b"\0", prefix_end(start)
     return start, argument_bytes(range_end) if range_end is not None else b""
+
+
+def check_all_keys_are_meant(key: str, *, is_open_ended: bool, allow_all: bool) -> None:
+    """Refuse to select all keys without --all, because an empty KEY may come from an unset shell variable.
+
+    `is_open_ended` says whether an empty KEY would select keys from the very first one, as with --prefix.
+
+    Raises:
+        click.UsageError: --all is missing, or does not apply.
+    """
+    if allow_all and not is_open_ended:
+        raise click.UsageError("--all needs --prefix or --from-key; for all keys, write '' --prefix --all")
+    if is_open_ended and not key and not allow_all:
+        raise click.UsageError(
+            "KEY is empty, which would select all keys from the first one on; add --all if you mean that"
+        )

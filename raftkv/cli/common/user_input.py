@@ -8,6 +8,14 @@ from typing import cast
 
 import click
 
+VALUE_BYTES_MAX = 64 << 20
+"""The highest --max-request-bytes that a node allows. No API call reports the limit of a particular cluster."""
+RECORD_BYTES_MAX = VALUE_BYTES_MAX * 3 // 2
+"""The limit for the text of one transaction, or of one entry of an import, after its escapes are decoded.
+
+It has room for the largest value in base64.
+"""
+
 
 def stdin_bytes() -> BufferedReader | None:
     """Return stdin as a binary stream, or None if stdin is closed."""

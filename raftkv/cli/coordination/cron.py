@@ -7,7 +7,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from raftkv.cli.common.hints import warn_of_options_after_command
+from raftkv.cli.common.hints import refuse_options_after_command
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.common.durations import parse_seconds
@@ -26,7 +26,8 @@ class CronCommand(ClientCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, and check that the words after `--` are exactly those that click parsed as COMMAND."""
-        warn_of_options_after_command(ctx, args, own_arguments=2)
+        advice = f"COMMAND goes after --, and SCHEDULE in quotes: {_USAGE}"
+        refuse_options_after_command(ctx, args, own_arguments=2, advice=advice)
         try:
             unparsed = super().parse_args(ctx, list(args))
         except click.NoSuchOption as error:
@@ -123,6 +124,9 @@ def cron(
 
     Use --drain to give a run time to finish. raftkv then forwards a signal only after that time, or when a second
     signal arrives. A run that finishes earlier is recorded with its real outcome.
+
+    SIGUSR1, SIGUSR2 and SIGQUIT go to COMMAND alone, at once, and the run is recorded with its real outcome. If the run
+    fails, its remaining subprocesses are stopped. SIGQUIT also stops raftkv if COMMAND dies of it or is not running.
 
     Failures: if this process loses leadership, it interrupts the run and waits to be elected again. If something else
     kills COMMAND with signal N, the run is recorded as failed with the code 128+N. If raftkv itself is killed, COMMAND

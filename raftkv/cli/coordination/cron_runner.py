@@ -3,6 +3,9 @@
 A signal normally cancels the task, which then gives up its leadership. While a child runs, the signal goes to the child
 instead, and the task is cancelled only when the run has ended. Until then, this process remains the leader, so the
 child's guard (RAFTKV_GUARD) stays valid.
+
+`COMMAND_SIGNALS` are only passed on, and the run keeps its real outcome. Of these, only SIGQUIT can cancel the task:
+between runs, or if the child dies of it.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from raftkv.cli.common.options import Settings
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.several_clusters import is_about_another_cluster
 from raftkv.cli.processes.child import Child, lock_variables
+from raftkv.cli.processes.command_signals import COMMAND_SIGNALS, USER_SIGNALS
 from raftkv.cli.processes.orphans import Reaper, adopting_orphans
 from raftkv.cli.processes.stderr_relay import StderrRelay, say, write_in_background
 from raftkv.cli.signals import Signals
@@ -72,7 +76,7 @@ def run_on_schedule(
     async def run() -> None:
         signals = Signals()
         # If raftkv is a container's first process, it becomes the parent of all orphaned processes and must reap them.
-        with signals.handlers_installed(), adopting_orphans() as reaper:
+        with signals.handlers_installed(*COMMAND_SIGNALS), adopting_orphans() as reaper:
             async with create_client(settings) as client:
                 environment = {**settings.child_environment(client.endpoints), "RAFTKV_JOB": name}
                 runner = _Runner(command, environment, limits, warning, reaper)
@@ -127,19 +131,29 @@ class _Runner:
         # The last signal passed to `_forward`, or 0. If it arrives while the child is being started, `_work` forwards
         # it afterwards.
         self._signal = 0
-        # True once a signal has been forwarded to a child.
+        # True once a signal to stop has been forwarded to a child.
         self._was_signalled = False
+        # The `COMMAND_SIGNALS` that have arrived during the current run.
+        self._command_signals: list[int] = []
 
     async def run_until_signal(
         self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any], signals: Signals
     ) -> None:
         self._task = asyncio.create_task(self._serve(client, name, task_options))
-        signals.on_signal = self._stop
+        signals.on_signal = self._handle_signal
         signals.on_outer_stop = self._release_groups
         if signals.first_signal.done():
             self._stop(signals.first_signal.result())
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
+
+    def _handle_signal(self, signal_number: int) -> None:
+        if signal_number in COMMAND_SIGNALS and self._is_in_run:
+            self._command_signals.append(signal_number)
+            if self._child is not None:
+                self._child.forward_signal(signal_number)
+        elif signal_number not in USER_SIGNALS:
+            self._stop(signal_number)
 
     def _stop(self, signal_number: int) -> None:
         if not self._is_in_run:
@@ -204,6 +218,7 @@ class _Runner:
         variables = {"RAFTKV_JOB_TIME": run.time.isoformat(), **lock_variables(run.guard.key, run.guard.token)}
         stderr = StderrRelay()
         self._is_in_run = True
+        self._command_signals.clear()
         try:
             self._child = child = await Child.start(
                 self._command,
@@ -217,6 +232,8 @@ class _Runner:
             )
         finally:
             os.close(stderr.write_end)
+        for signal_number in self._command_signals:
+            child.forward_signal(signal_number)
         if self._signal:
             self._forward(self._signal)
         try:
@@ -237,7 +254,7 @@ class _Runner:
     async def _wait(self, child: Child, run: ScheduledRun) -> int | None:
         """Wait for the child and return its exit code, or None if it was terminated for exceeding --max-runtime.
 
-        Raise `CancelledError` if a signal was forwarded to the child, or if leadership was lost.
+        Raise `CancelledError` if a signal to stop was forwarded to the child, or if leadership was lost.
         """
         # Refuse Ctrl-Z. It would suspend only raftkv, and the child would keep running while the next leader starts its
         # own command.
@@ -247,9 +264,12 @@ class _Runner:
             try:
                 async with time_limits.timeout(self._limits.runtime_s):
                     exit_code = await child.wait()
-                    # After a signal, the run counts as interrupted whatever its exit code, and the next leader may
-                    # repeat it. The child's remaining processes must therefore be stopped.
-                    if self._was_signalled:
+                    if exit_code == 128 + signal.SIGQUIT and signal.SIGQUIT in self._command_signals:
+                        self._is_stopping = True
+                    # After a signal to stop, the run counts as interrupted whatever its exit code, and the next leader
+                    # may repeat it. The child's remaining processes must therefore be stopped. The same holds if
+                    # another signal may have ended the child, or they would overlap the next run.
+                    if self._was_signalled or (self._command_signals and exit_code):
                         await child.stop_remaining(self._limits.grace_s)
             except TimeoutError:
                 await child.terminate(self._limits.grace_s)

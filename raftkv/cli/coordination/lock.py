@@ -11,31 +11,32 @@ from typing import Any
 import click
 
 from raftkv.cli.common.errors import refuse_on_windows
-from raftkv.cli.common.hints import warn_of_options_after_command, with_connection
+from raftkv.cli.common.hints import refuse_options_after_command, with_connection
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
+
+_ADVICE = "a command with options of its own goes after --: lock NAME -- COMMAND …"
 
 
 class LockCommand(ClientCommand):
     """Detects two common mistakes: a missing NAME, and a missing `--` before COMMAND."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments, adding a hint if `--` or NAME seems to be missing."""
-        warn_of_options_after_command(ctx, args, own_arguments=1)
-        try:
-            unparsed = super().parse_args(ctx, list(args))
-            # If $NAME is unset, `lock $NAME -- COMMAND` becomes `lock -- COMMAND`. COMMAND is then taken as the lock's
-            # name, and nothing is run. Suspect this mistake if the only word after `--` names an installed program.
-            # Warn instead of failing, because `lock -- NAME` is valid usage.
-            if args[-2:-1] == ["--"] and not ctx.params["command"] and shutil.which(args[-1]):
-                text = f"Warning: {args[-1]!r} is used as NAME and will not be run, because no NAME precedes --"
-                click.echo(text, err=True)
+        """Parse the arguments. Refuse them if COMMAND would lose a word, and warn if NAME seems to be missing."""
+        refuse_options_after_command(ctx, args, own_arguments=1, advice=_ADVICE)
+        unparsed = super().parse_args(ctx, list(args))
+        if ctx.resilient_parsing or "--" not in args:
             return unparsed
-        except click.NoSuchOption as error:
-            if "--" in args:
-                raise
-            text = f"{error.format_message()} A command with options of its own goes after --: lock NAME -- COMMAND …"
-            raise click.UsageError(text, ctx) from None
+        # click drops the first `--`, so `lock NAME git checkout -- FILE` would run another command than it shows.
+        if len(ctx.params["command"]) > len(args[args.index("--") + 1 :]):
+            raise click.UsageError(f"-- would not reach COMMAND; {_ADVICE}", ctx)
+        # If $NAME is unset, `lock $NAME -- COMMAND` becomes `lock -- COMMAND`. COMMAND is then taken as the lock's
+        # name, and nothing is run. Suspect this mistake if the only word after `--` names an installed program.
+        # Warn instead of failing, because `lock -- NAME` is valid usage.
+        if args[-2:-1] == ["--"] and not ctx.params["command"] and shutil.which(args[-1]):
+            text = f"Warning: {args[-1]!r} is used as NAME and will not be run, because no NAME precedes --"
+            click.echo(text, err=True)
+        return unparsed
 
 
 _ttl_option = click.option(
@@ -107,8 +108,11 @@ def lock(
     A forwarded signal leaves out a process group that a program other than a shell, such as supervisord, has made for
     its child. That group gets SIGTERM when the program has exited, or at once if the lock is lost.
 
-    Subprocesses can keep running without the lock if COMMAND exits by itself, or exits with 0 after Ctrl-C or SIGHUP.
-    If raftkv itself is killed, only COMMAND gets SIGTERM, and only on Linux.
+    SIGUSR1, SIGUSR2 and SIGQUIT go to COMMAND alone. If COMMAND then dies or fails, its remaining subprocesses are
+    stopped in the same way. While raftkv waits for the lock, it ignores SIGUSR1 and SIGUSR2.
+
+    Subprocesses can keep running without the lock if COMMAND exits by itself, or exits with 0 after Ctrl-C, SIGHUP or
+    one of those three signals. If raftkv itself is killed, only COMMAND gets SIGTERM, and only on Linux.
     """
     if not command:
         from raftkv.cli.coordination.lock_runner import hold_until_signal

@@ -9,6 +9,7 @@ is lost, the child and its descendants get SIGTERM and then SIGKILL, and the exi
 itself also exit with 125.
 
 In both modes, if signal N arrives before the lock is acquired, raftkv stops waiting and exits with 128 + N.
+With a child command, SIGUSR1 and SIGUSR2 are meant for that command, and are ignored until it starts.
 
 `ttl_s` is the time to live of the lock's lease. `wait_s` is the timeout for acquiring the lock, or None for no timeout.
 """
@@ -32,6 +33,7 @@ from raftkv.cli.common.several_clusters import is_about_another_cluster
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.processes.child import Child, lock_variables
+from raftkv.cli.processes.command_signals import COMMAND_SIGNALS
 from raftkv.cli.processes.orphans import adopting_orphans
 from raftkv.cli.processes.stderr_relay import say, write_in_background
 from raftkv.cli.signals import Interrupted, Signals
@@ -176,7 +178,7 @@ def run_while_held(
 
     async def acquire_and_run() -> int:
         signals = Signals()
-        with signals.handlers_installed():
+        with signals.handlers_installed(*COMMAND_SIGNALS):
             async with create_client(settings) as client:
                 try:
                     lock = client.lock(name, ttl_s, timeout=wait_s)
@@ -207,27 +209,28 @@ async def _run_while_held(
 ) -> int:
     """Acquire the lock, run `command` as a child, and release the lock. Return the child's exit code."""
     await _acquire(lock, signals, note_after_s)
+    # Signals that arrive while the child is being started are forwarded afterwards.
+    early_signals: list[int] = []
+    signals.on_signal = early_signals.append
     try:
         with adopting_orphans() as reaper:
             child = await Child.start(command, {**environment, **lock_variables(lock.key, lock.fence)}, reaper=reaper)
-            exit_code = await _wait_for_child(child, lock, grace_s, signals)
+            signals.on_signal = child.forward_signal
+            signals.on_outer_stop = child.release_groups
+            for signal_number in early_signals:
+                child.forward_signal(signal_number)
+            exit_code = await _wait_for_child(child, lock, grace_s)
     finally:
         # `_release` raises LockLost even if the loss is detected only after the child has exited.
         await _release(lock)
     return exit_code
 
 
-async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Signals) -> int:
+async def _wait_for_child(child: Child, lock: Lock, grace_s: float) -> int:
     """Wait for the child and return its exit code. If the lock is lost first, terminate the child."""
     lock_lost = asyncio.ensure_future(lock.lost.wait())
     finished = asyncio.ensure_future(child.finish(grace_s))
     try:
-        # From now on, forward signals to the child.
-        signals.on_signal = child.forward_signal
-        signals.on_outer_stop = child.release_groups
-        if signals.first_signal.done():
-            # A signal arrived while the child was being started.
-            child.forward_signal(signals.first_signal.result())
         await _wait_for_first(finished, lock_lost)
         if finished.done():
             return finished.result()

@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import re
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
+from raftkv.cli.common.user_input import RECORD_BYTES_MAX
 from raftkv.common.user_text import decode
 
 CHUNK_BYTES = 1 << 18
 # The number of characters that are buffered ahead of the position. A syntax error this close to the end of the buffer
 # may only mean that a token continues in the next chunk.
 _LOOKAHEAD = 256
+# A longer value is not given to the JSON decoder at once, because the decoded objects can take 30 times its memory.
+_SHORT_CHARACTERS_MAX = 1 << 18
+# The most fields of a longer object. No format has an entry with more than six.
+_FIELDS_MAX = 16
+# Matches as much of a string as can be decoded on its own. It stops before an escape that the end of the buffer has
+# cut, and before the first half of a surrogate pair whose second half may be in the next chunk.
+_STRING_PART = re.compile(r'(?:[^"\\]+|\\[^u]|\\u(?![dD][89abAB][^"]{2,7}\Z).{4})*', re.DOTALL)
 _SPACE = re.compile("[ \t\r\n]*")
 _DECODER = json.JSONDecoder()
+_CUT_SHORT = "the file ends in the middle of this entry; it was cut short"
 
 
 class BadInput(Exception):
@@ -24,6 +34,10 @@ class BadInput(Exception):
     def __init__(self, line: int | None, problem: str) -> None:
         """`line` is None if `problem` begins with the line number itself."""
         super().__init__(problem if line is None else f"line {line}: {problem}")
+
+
+class _TooLong(Exception):
+    """Raised when a value exceeds the limit of the method that reads it."""
 
 
 class JsonStream:
@@ -37,7 +51,7 @@ class JsonStream:
         start = source.read(4)
         if start.startswith(b"\x1f\x8b"):
             raise BadInput(1, "the file is compressed; pipe it through `gzip -dc`")
-        self._chunks = decode(itertools.chain([start], iter(lambda: source.read(self._read_bytes()), b"")))
+        self._chunks = decode(itertools.chain([start], iter(lambda: source.read(CHUNK_BYTES), b"")))
 
     def peek(self) -> str:
         """Skip whitespace and return the next character, or "" at the end."""
@@ -54,21 +68,19 @@ class JsonStream:
         return bool(self.peek() and pattern.match(self._text, self._position))
 
     def value(self) -> Any:
-        """Read and return the next complete JSON value."""
-        self.peek()
-        while True:
-            try:
-                value, end = _DECODER.raw_decode(self._text, self._position)
-            except json.JSONDecodeError as error:
-                is_in_string = error.msg.startswith("Unterminated")
-                if self._is_complete or not (is_in_string or error.pos > len(self._text) - _LOOKAHEAD):
-                    raise self._syntax_error(error, is_cut=is_in_string or error.pos == len(self._text)) from None
-                self._read_more()
-            except (ValueError, RecursionError):
-                raise BadInput(self.line, "a number is too long, or values are nested too deeply") from None
-            else:
-                self._advance(end)
-                return value
+        """Read and return the next complete JSON value.
+
+        Only an object with a few fields may be long, and only through its strings, which `RECORD_BYTES_MAX` limits.
+        """
+        start = self.peek()
+        line = self.line
+        with contextlib.suppress(_TooLong):
+            return self._short_value()
+        if start == "{":
+            with contextlib.suppress(_TooLong):
+                return self._long_object(line)
+        limit = f"{RECORD_BYTES_MAX >> 20} MiB"
+        raise BadInput(line, f"this is too large for an entry, which has one key and one value of up to {limit} in all")
 
     def items(self, brackets: str) -> Iterator[None]:
         """Yield once before each item of an array or object. The caller must read the item.
@@ -95,9 +107,68 @@ class JsonStream:
         self._advance(self._position + 1)
         return found
 
+    def _short_value(self) -> Any:
+        self.peek()
+        while True:
+            try:
+                value, end = _DECODER.raw_decode(self._text, self._position)
+            except json.JSONDecodeError as error:
+                is_in_string = error.msg.startswith("Unterminated")
+                if self._is_complete or not (is_in_string or error.pos > len(self._text) - _LOOKAHEAD):
+                    raise self._syntax_error(error, is_cut=is_in_string or error.pos == len(self._text)) from None
+                if len(self._text) - self._position > _SHORT_CHARACTERS_MAX:
+                    raise _TooLong from None
+                self._read_more()
+            except (ValueError, RecursionError):
+                raise BadInput(self.line, "a number is too long, or values are nested too deeply") from None
+            else:
+                self._advance(end)
+                return value
+
+    def _long_object(self, line: int) -> dict[str, Any]:
+        """Read the object that begins on `line`, one field at a time."""
+        fields: dict[str, Any] = {}
+        room = RECORD_BYTES_MAX
+        for count, _ in enumerate(self.items("{}")):
+            if count == _FIELDS_MAX:
+                raise _TooLong
+            name = self._string(line, _SHORT_CHARACTERS_MAX).decode(errors="surrogatepass")
+            self.expect(":")
+            if self.peek() == '"':
+                data = self._string(line, room)
+                room -= len(data)
+                fields[name] = data.decode(errors="surrogatepass")
+            else:
+                fields[name] = self._short_value()
+        return fields
+
+    def _string(self, line: int, bytes_max: int) -> bytearray:
+        """Read a string of the entry on `line` as UTF-8, one chunk at a time.
+
+        The limit applies to the decoded bytes, because an export may take six characters to write one byte.
+        """
+        self.expect('"')
+        data = bytearray()
+        while True:
+            part = _STRING_PART.match(self._text, self._position)
+            assert part is not None
+            try:
+                data += json.loads(f'"{part[0]}"').encode(errors="surrogatepass")
+            except json.JSONDecodeError:
+                raise BadInput(line, "not valid JSON: a string has an invalid escape or a control character") from None
+            if len(data) > bytes_max:
+                raise _TooLong
+            self._advance(part.end())
+            if self._text.startswith('"', self._position):
+                self._advance(self._position + 1)
+                return data
+            if self._is_complete:
+                raise BadInput(line, _CUT_SHORT)
+            self._read_more()
+
     def _syntax_error(self, error: json.JSONDecodeError, is_cut: bool) -> BadInput:
         if is_cut:
-            return BadInput(self.line, "the file ends in the middle of this entry; it was cut short")
+            return BadInput(self.line, _CUT_SHORT)
         line = self.line + self._text.count("\n", self._position, error.pos)
         # The error message quotes only one character of the input, because values may be secrets.
         found = self._text[error.pos : error.pos + 1]
@@ -110,10 +181,6 @@ class JsonStream:
     def _advance(self, position: int) -> None:
         self.line += self._text.count("\n", self._position, position)
         self._position = position
-
-    def _read_bytes(self) -> int:
-        # The reads grow with an unfinished value, because each of them makes the parser begin that value again.
-        return max(CHUNK_BYTES, len(self._text) - self._position)
 
     def _read_more(self) -> None:
         try:

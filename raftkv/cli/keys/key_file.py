@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO, NamedTuple
 
 from raftkv.cli.keys.json_stream import BadInput, JsonStream
+from raftkv.common.user_text import excerpt
 
 INCOMPLETE_LINE = b'{"error":"the export failed, so this file is incomplete"}\n'
 """The last line that a failed export writes to a pipe, so that `import` rejects the incomplete data."""
@@ -114,7 +115,7 @@ class KeyFile:
             elif name in ("header", "count", "more"):
                 fields[name] = stream.value()
             else:
-                raise BadInput(stream.line, f"`etcdctl get -w json` writes no field {name!r}")
+                raise BadInput(stream.line, f"`etcdctl get -w json` writes no field {excerpt(repr(name))}")
         if fields.get("count") and not has_keys:
             raise BadInput(line, "has a count but no keys; run `etcdctl get` without --count-only")
         self._check_values()
@@ -133,7 +134,8 @@ class KeyFile:
             if file_format is None:
                 raise ValueError("pass --format consul if the values in this list are base64, or else --format raftkv")
             if unknown := fields.keys() - _FIELDS[file_format]:
-                raise ValueError(f"unknown field {min(unknown)!r}; expected {', '.join(sorted(_FIELDS[file_format]))}")
+                expected = ", ".join(sorted(_FIELDS[file_format]))
+                raise ValueError(f"unknown field {excerpt(min(unknown))!r}; expected {expected}")
             if file_format == "raftkv":
                 key = _text_or_base64(fields, "key")
                 value = _text_or_base64(fields, "value")

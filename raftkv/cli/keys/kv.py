@@ -13,7 +13,6 @@ The SDK and protobuf are imported inside the functions, to keep --help fast.
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -22,8 +21,8 @@ import click
 from raftkv.cli.common.completers import complete_keys
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import ClientCommand, Int64, LeaseId, Settings, TimeToLive, client_command
-from raftkv.cli.common.ranges import argument_bytes, parse_key_range
-from raftkv.cli.common.user_input import stdin_bytes
+from raftkv.cli.common.ranges import all_option, argument_bytes, check_all_keys_are_meant, parse_key_range
+from raftkv.cli.common.user_input import VALUE_BYTES_MAX, stdin_bytes
 from raftkv.cli.keys.guards import guard_option
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
@@ -133,7 +132,12 @@ def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
         raise click.UsageError("VALUE is missing, and stdin is closed")
     if value is None and source.isatty():
         raise click.UsageError("VALUE is missing (a value can also come from stdin: raftkv put KEY < FILE)")
-    content = source.read()
+    content = source.read(VALUE_BYTES_MAX + 1)
+    if len(content) > VALUE_BYTES_MAX:
+        raise click.ClickException(
+            f"VALUE is too large: stdin has more than {VALUE_BYTES_MAX >> 20} MiB, the highest limit that a node "
+            "allows for a request; nothing was written"
+        )
     if value is None and not content:
         # Probably a script ran `put KEY $VALUE` with the variable unset, and with /dev/null as stdin.
         raise click.UsageError(
@@ -294,16 +298,19 @@ def _check_raw(settings: Settings, range_end: str | None, options: dict[str, Any
 def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> kv_pb2.DeleteRangeRequest:
     """Build a DeleteRangeRequest from the arguments and options of `del`.
 
-    Print a warning if RANGE_END is given without --range, because the user may have meant to delete just two keys.
+    Raises:
+        click.UsageError: the arguments may select more keys than the user means.
     """
     from raftkv._pb import kv_pb2
 
     start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
+    check_all_keys_are_meant(
+        key, is_open_ended=options["prefix"] or options["from_key"], allow_all=options["allow_all"]
+    )
     if range_end and not options["range"]:
-        click.echo(
-            f"Warning: this deletes every key from {key!r} up to but excluding {range_end!r}, not two keys. "
-            "Pass --range if you mean that.",
-            err=True,
+        raise click.UsageError(
+            f"del takes one key, so delete two keys one at a time; to delete every key from {key!r} up to but "
+            f"excluding {range_end!r}, add --range"
         )
     return kv_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=options["prev_kv"])
 
@@ -313,15 +320,16 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
 @click.argument("range_end", required=False, shell_complete=complete_keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
-@click.option("--range", is_flag=True, help="All keys from KEY up to RANGE_END, without a warning.")
+@click.option("--range", is_flag=True, help="All keys from KEY up to but excluding RANGE_END.")
+@all_option
 @click.option("--prev-kv", is_flag=True, help="Show what was deleted.")
 @guard_option
 @client_command
 def delete(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
-    """Delete a key, or the range from KEY up to but excluding RANGE_END.
+    """Delete a key, a range or a prefix.
 
-    The command prints how many keys it deleted. An empty KEY with --prefix deletes every key, and the command asks for
-    confirmation only on a terminal.
+    The command prints how many keys it deleted. RANGE_END needs --range. To delete all keys, write
+    `raftkv del '' --prefix --all`.
 
     Unless you set --timeout, the deletion of a range gives up only after a minute without progress. etcd reports no
     progress, so on etcd the command waits until the server stops answering or has no leader. You can interrupt the
@@ -331,9 +339,6 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     from raftkv.client.for_cli import RoutingPurpose, methods
 
     request = delete_request(key, range_end, options)
-    # The range from "\0" to "\0" covers all keys.
-    if (request.key, request.range_end) == (b"\0", b"\0"):
-        _confirm_delete_all(settings)
     if options["guards"]:
         response = _guarded_delete(settings, request, options["guards"])
     elif request.range_end:
@@ -400,26 +405,3 @@ def compact(settings: Settings, revision: int, physical: bool, if_needed: bool) 
         print_answer(settings.output, simple=[f"revision {revision} is compacted already"], json={})
         return
     print_answer(settings.output, simple=[f"compacted revision {revision}"], json=response)
-
-
-def _confirm_delete_all(settings: Settings) -> None:
-    """Ask for confirmation before deleting all keys in the cluster. An empty KEY with --prefix selects all keys.
-
-    `settings` says how to reach the cluster. The prompt appears only on a terminal, so that scripts written for
-    etcdctl keep working.
-
-    Raises:
-        click.ClickException: the user declined.
-    """
-    if not (sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()):
-        return
-    from raftkv._pb import kv_pb2
-    from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.for_cli import methods
-
-    # In etcd's API, the range from b"\0" to b"\0" covers all keys.
-    count = call_cluster(
-        settings, methods.RANGE, kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
-    ).count
-    if count and not click.confirm(f"KEY is empty: delete all {count} keys of the cluster?", err=True):
-        raise click.ClickException("nothing was deleted")

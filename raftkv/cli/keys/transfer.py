@@ -138,7 +138,8 @@ def import_(settings: Settings, file: Path | None, dry_run: bool, **options: Any
     """Write the keys in FILE or stdin to the cluster.
 
     The input is the output of `raftkv export`, `etcdctl get -w json` or `consul kv export`, and may be pretty-printed.
-    You need permission to read and write the keys, and $TMPDIR needs room for a copy of the input.
+    You need permission to read and write the keys, and $TMPDIR needs room for a copy of the input. The input may
+    have any size, but one entry is limited to 96 MiB.
 
     A key that exists with a different value is overwritten and detached from its lease. A key that already has the same
     value is left alone, and no key is deleted. The command skips keys that had a lease when they were exported, and

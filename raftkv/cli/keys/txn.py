@@ -14,30 +14,37 @@ succeed, and the operations to run otherwise. Trailing sections may be omitted. 
 
 from __future__ import annotations
 
+import itertools
 import re
 import shlex
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.common.ranges import argument_bytes, argument_text
-from raftkv.cli.common.user_input import stdin_bytes
+from raftkv.cli.common.user_input import RECORD_BYTES_MAX, stdin_bytes
 from raftkv.cli.keys import kv
 from raftkv.cli.keys.guards import commit_guarded, guard_option
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
-from raftkv.common.user_text import decode
+from raftkv.common.user_text import decode, excerpt
 
 if TYPE_CHECKING:
     from raftkv._pb import kv_pb2
     from raftkv.client import Guard
 
-# Matches text in double quotes or back quotes.
-_QUOTED = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
+_CHUNK_BYTES = 1 << 14
+# The highest --max-txn-ops that a node allows.
+_SECTION_LINES_MAX = 100_000
+# An operation with all its options has far fewer words.
+_WORDS_MAX = 100
+# Matches text in double quotes or back quotes. The repetitions are possessive, or the engine would keep about 120 bytes
+# for each of them in order to backtrack.
+_QUOTED = r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|`[^`]*+`'
 # Groups: target, quoted key, operator, quoted value.
-_COMPARISON = re.compile(rf"\s*(\w+)\(\s*({_QUOTED})\s*\)\s*(\S+)\s*({_QUOTED})\s*", re.DOTALL)
+_COMPARISON = re.compile(rf"\s*(\w+)\(\s*({_QUOTED})\s*\)\s*([^\s\"`]+)\s*({_QUOTED})\s*", re.DOTALL)
 # The words of an operation may also be in single quotes.
 _QUOTED_WORD = re.compile(rf"{_QUOTED}|'[^']*'", re.DOTALL)
 _WORD = re.compile(rf"{_QUOTED_WORD.pattern}|\S+", re.DOTALL)
@@ -108,7 +115,7 @@ def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnReques
     """Read and parse a transaction. If `interactive` is set, print a prompt before each of the three sections.
 
     Raises:
-        click.UsageError: a line is malformed. The message quotes the line.
+        click.UsageError: the input is too large, or a line is malformed. The message quotes the line.
     """
     from raftkv._pb import kv_pb2
 
@@ -117,11 +124,12 @@ def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnReques
     def read_section(prompt: str) -> Iterator[str]:
         if interactive:
             click.echo(prompt)
-        for line in lines:
-            text = argument_text(line.rstrip("\r").encode(errors="surrogateescape"))
-            if not text.strip():
+        for count, line in enumerate(lines):
+            if not line or line.isspace():
                 return
-            yield text
+            if count == _SECTION_LINES_MAX:
+                raise click.UsageError(f"the transaction is too large: a section has over {_SECTION_LINES_MAX:,} lines")
+            yield line
 
     return kv_pb2.TxnRequest(
         compare=[comparison(line) for line in read_section("compares:")],
@@ -131,15 +139,42 @@ def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnReques
 
 
 def _lines(source: BinaryIO) -> Iterator[str]:
-    """Yield each line as soon as it has arrived. Bytes that are not UTF-8 are escaped, because keys may be binary."""
-    rest = ""
+    """Yield each line as soon as it has arrived, as the text of a command-line argument."""
+    line = bytearray()
+    for chunk in _chunks(source):
+        *ends, rest = chunk.split(b"\n")
+        for end in ends:
+            line += end
+            yield _take_text(line)
+        line += rest
+    yield _take_text(line)
+
+
+def _take_text(line: bytearray) -> str:
+    """Return the text of `line`, and free its memory."""
+    text = argument_text(line).rstrip("\r")
+    line.clear()
+    return text
+
+
+def _chunks(source: BinaryIO) -> Iterator[bytes]:
+    """Yield the input as UTF-8, up to `RECORD_BYTES_MAX`. Other bytes pass through, because keys may be binary."""
+    size = 0
     try:
-        for text in decode(source, "surrogateescape"):
-            *lines, rest = (rest + text).split("\n")
-            yield from lines
+        for text in decode(iter(lambda: source.readline(_CHUNK_BYTES), b""), "surrogateescape"):
+            chunk = text.encode(errors="surrogateescape")
+            # An escape counts as one byte, so that the largest binary value fits too.
+            size += len(_ESCAPE.sub(b"?", chunk))
+            if size > RECORD_BYTES_MAX:
+                raise click.UsageError(f"the transaction is too large: stdin has over {RECORD_BYTES_MAX >> 20} MiB")
+            yield chunk
     except ValueError as error:
         raise click.UsageError(f"malformed transaction: {error}") from None
-    yield rest
+
+
+def _malformed(kind: str, line: str, problem: str) -> click.UsageError:
+    """Return the error for a comparison or request. It stays short even if the line is long."""
+    return click.UsageError(f"malformed {kind}: {excerpt(line)}; {excerpt(problem)}")
 
 
 def comparison(line: str) -> kv_pb2.Compare:
@@ -148,11 +183,11 @@ def comparison(line: str) -> kv_pb2.Compare:
 
     match = _COMPARISON.fullmatch(line)
     if match is None:
-        raise click.UsageError(f'malformed comparison: {line}; expected TARGET("KEY") OPERATOR "VALUE"')
+        raise _malformed("comparison", line, 'expected TARGET("KEY") OPERATOR "VALUE"')
     target_name, quoted_key, operator, quoted_value = match.groups()
     target = _SHORT_TARGETS.get(target_name, target_name)
     if operator not in _OPERATORS:
-        raise click.UsageError(f"malformed comparison: {line}; unknown operator {operator!r} (choose from = != > <)")
+        raise _malformed("comparison", line, f"unknown operator {operator!r} (choose from = != > <)")
     compare = kv_pb2.Compare(key=unquoted(quoted_key), result=kv_pb2.Compare.CompareResult.Value(_OPERATORS[operator]))
     value = unquoted(quoted_value)
     match target:
@@ -172,38 +207,45 @@ def comparison(line: str) -> kv_pb2.Compare:
             compare.target = kv_pb2.Compare.LEASE
             compare.lease = _parse_int64(value, line, base=16)
         case _:
-            raise click.UsageError(
-                f"malformed comparison: {line}; unknown target {target!r} "
-                "(choose from value, version, create, mod, lease)"
+            raise _malformed(
+                "comparison", line, f"unknown target {target!r} (choose from value, version, create, mod, lease)"
             )
     return compare
 
 
 def operation(line: str) -> kv_pb2.RequestOp:
     """Parse an operation such as `put key "a value" --prev-kv`, using the parser of the matching CLI command."""
-    from raftkv._pb import kv_pb2
-
     name, *arguments = words(line)
     command = _COMMANDS.get(name)
     if command is None:
-        raise click.UsageError(f"malformed request: {line}; unknown command {name!r} (choose from put, get, del)")
+        raise _malformed("request", line, f"unknown command {name!r} (choose from put, get, del)")
     try:
         # Parse the arguments without running the command. --help is disabled, because it would end the program with
         # exit code 0.
         params = command.make_context(name, arguments, help_option_names=[]).params
     except click.UsageError as error:
-        raise click.UsageError(f"malformed request: {line}; {error.format_message()}") from None
+        raise _malformed("request", line, error.format_message()) from None
     if params.get("guards"):
-        raise click.UsageError(f"malformed request: {line}; --guard is for the whole transaction: raftkv txn --guard …")
+        raise _malformed("request", line, "--guard is for the whole transaction: raftkv txn --guard …")
     if params.get("ttl"):
-        raise click.UsageError(f"malformed request: {line}; a transaction takes --lease, not --ttl")
+        raise _malformed("request", line, "a transaction takes --lease, not --ttl")
     if params.get("if_absent") or params.get("if_revision") is not None:
-        raise click.UsageError(f"malformed request: {line}; a transaction takes conditions as comparisons")
+        raise _malformed("request", line, "a transaction takes conditions as comparisons")
+    if name == "put" and params["value"] is None and not params["ignore_value"]:
+        raise _malformed("request", line, "the value is missing")
+    try:
+        return _request(name, params)
+    except click.UsageError as error:
+        raise _malformed("request", line, error.format_message()) from None
+
+
+def _request(name: str, params: dict[str, Any]) -> kv_pb2.RequestOp:
+    """Build the request of the command `name` from its parsed arguments and options."""
+    from raftkv._pb import kv_pb2
+
     key = params["key"]
     match name:
         case "put":
-            if params["value"] is None and not params["ignore_value"]:
-                raise click.UsageError(f"malformed request: {line}; the value is missing")
             return kv_pb2.RequestOp(request_put=kv.put_request(key, argument_bytes(params["value"] or ""), params))
         case "get":
             return kv_pb2.RequestOp(request_range=kv.range_request(key, params["range_end"], params))
@@ -213,17 +255,28 @@ def operation(line: str) -> kv_pb2.RequestOp:
 
 def words(line: str) -> list[str]:
     """Split a line into words as etcdctl does. Backslash escapes are decoded only inside double quotes."""
-    raw_words = _WORD.findall(line)
+    raw_words = [match[0] for match in itertools.islice(_WORD.finditer(line), _WORDS_MAX + 1)]
+    if len(raw_words) > _WORDS_MAX:
+        raise _malformed("request", line, f"it has over {_WORDS_MAX} words; put a value with spaces in quotes")
     for word in raw_words:
         if word[0] in "\"'`" and not _QUOTED_WORD.fullmatch(word):
-            raise click.UsageError(f"malformed request: {line}; the quote before {word[1:]!r} is not closed")
+            raise _malformed("request", line, f"the quote before {word[1:]!r} is not closed")
     return [argument_text(unquoted(word)) if word[0] in "\"'`" else word for word in raw_words]
 
 
 def unquoted(text: str) -> bytes:
     """Strip the quotes from a word and return its bytes. In double quotes, decode Go escapes such as \\xNN."""
     body = argument_bytes(text[1:-1])
-    return body if text[0] in "'`" else _ESCAPE.sub(_unescape, body)
+    if text[0] in "'`":
+        return body
+    # `_ESCAPE.sub` would need over 100 bytes of memory for each escape.
+    data = bytearray()
+    position = 0
+    for match in _ESCAPE.finditer(body):
+        data += body[position : match.start()] + _unescape(match)
+        position = match.end()
+    data += body[position:]
+    return bytes(data)
 
 
 def _unescape(match: re.Match[bytes]) -> bytes:
@@ -249,9 +302,7 @@ def _parse_int64(value: bytes, line: str, base: int) -> int:
     try:
         number = int(value, base)
     except ValueError:
-        raise click.UsageError(
-            f"malformed comparison: {line}; {shlex.quote(argument_text(value))} is not a number"
-        ) from None
+        raise _malformed("comparison", line, f"{shlex.quote(argument_text(value))} is not a number") from None
     if not -(1 << 63) <= number < 1 << 63:
-        raise click.UsageError(f"malformed comparison: {line}; {number} does not fit in 64 bits")
+        raise _malformed("comparison", line, f"{argument_text(value)} does not fit in 64 bits")
     return number

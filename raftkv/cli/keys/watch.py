@@ -5,9 +5,11 @@ from __future__ import annotations
 import click
 
 from raftkv.cli.common.completers import complete_keys
-from raftkv.cli.common.hints import warn_of_options_after_command
+from raftkv.cli.common.hints import refuse_options_after_command
 from raftkv.cli.common.options import ClientCommand, Int64, Settings, client_command
 from raftkv.cli.common.ranges import parse_key_range
+
+_ADVICE = "a command to be run goes after --: watch KEY [RANGE_END] -- COMMAND …"
 
 
 class WatchCommand(ClientCommand):
@@ -19,15 +21,14 @@ class WatchCommand(ClientCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Split off the child command, then let click parse the remaining arguments."""
-        warn_of_options_after_command(ctx, args, own_arguments=2)
+        refuse_options_after_command(ctx, args, own_arguments=2, advice=_ADVICE)
         watch_args, command = self._split(ctx, args)
         try:
             unparsed = super().parse_args(ctx, watch_args)
         except click.UsageError as error:
             if command or not error.message.startswith("Got unexpected extra argument"):
                 raise
-            text = f"{error.message}; a command to be run goes after --: watch KEY [RANGE_END] -- COMMAND …"
-            raise click.UsageError(text, ctx) from None
+            raise click.UsageError(f"{error.message}; {_ADVICE}", ctx) from None
         ctx.params["command"] = tuple(command)
         return unparsed
 
@@ -100,9 +101,10 @@ def watch(
 
     The watch exits with code 1 if COMMAND fails or a value is too large for a variable (128 KiB on Linux), and with 126
     or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND and its subprocesses, which are stopped as under
-    `raftkv lock` with a grace period of 5 seconds. The watch then exits with 128+N.
+    `raftkv lock` with a grace period of 5 seconds. The watch then exits with 128+N. SIGUSR1, SIGUSR2 and SIGQUIT go to
+    COMMAND alone, and the watch goes on if COMMAND succeeds. Between commands, SIGUSR1 and SIGUSR2 are ignored.
 
-    Unlike etcdctl, this command never leaves COMMAND running after a signal, has no interactive mode, and does not
+    Unlike etcdctl, this command never leaves COMMAND behind after a signal, has no interactive mode, and does not
     print `progress notify` with `-o json`.
     """
     if len(set(filters)) == 2:

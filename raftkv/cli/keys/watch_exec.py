@@ -1,7 +1,8 @@
 """Implements `watch KEY -- COMMAND`, which runs a child command once per event, sequentially.
 
 If the child fails, `watch` exits with code 1. On signal N, `watch` forwards the signal to any running child, waits for
-the child to exit, stops its remaining processes, and then exits with code 128 + N.
+the child to exit, stops its remaining processes, and then exits with code 128 + N. If the child survives one of
+`COMMAND_SIGNALS`, the watch goes on.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from raftkv.cli.common.options import Settings
 from raftkv.cli.keys.watch_runner import EVENT_TYPES, show_events
 from raftkv.cli.printing.fields import quoted
 from raftkv.cli.processes.child import Child
+from raftkv.cli.processes.command_signals import COMMAND_SIGNALS
 from raftkv.cli.processes.orphans import Reaper, adopting_orphans
 from raftkv.cli.signals import Interrupted, Signals
 
@@ -54,7 +56,7 @@ async def _run_for_each_event(
     async def run_command(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> None:
         await _run_for_event(event, command, {**environment, **_event_variables(event, header)}, signals, reaper)
 
-    with signals.handlers_installed(), adopting_orphans() as reaper:
+    with signals.handlers_installed(*COMMAND_SIGNALS), adopting_orphans() as reaper:
         # `show_events` calls `run_command` after printing each event.
         watch_task = asyncio.ensure_future(show_events(settings, request, show_progress, run_command))
         futures: list[asyncio.Future[Any]] = [watch_task, signals.first_signal]
@@ -90,7 +92,7 @@ async def _run_for_event(
     signals: Signals,
     reaper: Reaper | None = None,
 ) -> None:
-    """Run the command for one event. Raise ClickException if it fails, Interrupted if a signal arrived."""
+    """Run the command for one event. Raise ClickException if it fails, Interrupted if a signal has stopped it."""
     received_signals: list[int] = []
     child: Child | None = None
 
@@ -122,7 +124,8 @@ async def _run_for_event(
         if child is not None:
             # `kill` does nothing if the child has already exited.
             child.kill()
-    if received_signals:
-        raise Interrupted(received_signals[0])
+    for signum in received_signals:
+        if signum not in COMMAND_SIGNALS or exit_code == 128 + signum:
+            raise Interrupted(signum)
     if exit_code:
         raise click.ClickException(f"{command[0]} failed with exit code {exit_code} for {event_text}")

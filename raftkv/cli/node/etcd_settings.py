@@ -19,7 +19,7 @@ from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.node import etcd_flags
 from raftkv.cli.node.etcd_flags import Treatment
 from raftkv.common.durations import parse_seconds
-from raftkv.common.user_text import read_text, split_list, unquoted
+from raftkv.common.user_text import read_settings_text, split_list, unquoted
 
 if TYPE_CHECKING:
     from raftkv.cli.node.etcd_yaml import Entry
@@ -264,7 +264,7 @@ def _load_yaml(path: Path) -> dict[str, Entry]:
     with explain_missing_package("reading --config-file"):
         from raftkv.cli.node import etcd_yaml
     try:
-        content = etcd_yaml.load(read_text(path))
+        content = etcd_yaml.load(read_settings_text(path))
     except (OSError, ValueError) as error:
         raise click.UsageError(f"--config-file: {path} cannot be read: {error}") from None
     if not isinstance(content, dict):

@@ -27,6 +27,7 @@ from typing import Self
 import click
 
 from raftkv.cli.processes.async_stopper import AsyncStopper, in_worker, start_threads
+from raftkv.cli.processes.command_signals import COMMAND_SIGNALS
 from raftkv.cli.processes.descendants import Descendants, find_bystanders
 from raftkv.cli.processes.orphans import Reaper
 from raftkv.cli.processes.stopping import Stopper
@@ -92,8 +93,8 @@ class _Request(enum.IntEnum):
     """
 
     NOTHING = enum.auto()
-    # A signal that need not end the command: Ctrl-C from the terminal, which an interactive interpreter survives, or
-    # SIGHUP, which makes a service reload.
+    # A signal that need not end the command: Ctrl-C from the terminal, which an interactive interpreter survives,
+    # SIGHUP, which makes a service reload, or one of `COMMAND_SIGNALS`.
     INTERRUPT = enum.auto()
     STOP = enum.auto()
 
@@ -174,7 +175,14 @@ class Child:
         return cls(process, stopper, reaper, shares_terminal=shares_terminal)
 
     def forward_signal(self, signal_number: int) -> None:
-        """Forward a signal to those of the command's processes that have not received it from the terminal."""
+        """Forward a signal to those of the command's processes that have not received it from the terminal.
+
+        One of `COMMAND_SIGNALS` goes only to the child itself.
+        """
+        if signal_number in COMMAND_SIGNALS:
+            self._request = max(self._request, _Request.INTERRUPT)
+            self._signal_child(signal_number)
+            return
         is_from_terminal = self._shares_terminal and signal_number != signal.SIGTERM
         is_stop = signal_number in (signal.SIGTERM, signal.SIGINT) and not is_from_terminal
         self._request = max(self._request, _Request.STOP if is_stop else _Request.INTERRUPT)
@@ -185,6 +193,14 @@ class Child:
             self._stopper.forward_from_terminal(signal_number)
         else:
             self._stopper.forward(signal_number)
+
+    def _signal_child(self, signal_number: int) -> None:
+        if self._process.returncode is not None:
+            return
+        # Ctrl-\ may have reached the child already. Its SIGQUIT is passed on anyway, because it looks just like that
+        # of `kill` or `docker stop`, which must not be lost.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(self._process.pid, signal_number)
 
     def release_groups(self) -> None:
         """Send SIGTERM to the process groups that earlier signals have skipped, and skip none from now on.
@@ -216,7 +232,7 @@ class Child:
         if self._request is _Request.STOP or (self._request is _Request.INTERRUPT and exit_code != 0):
             await self.stop_remaining(grace_s)
         elif self._request is _Request.INTERRUPT and self._stopper is not None:
-            # The child has exited with 0 after Ctrl-C or SIGHUP, so the daemons that it leaves behind may keep running.
+            # The child has handled the signal and exited with 0, so the daemons that it leaves behind may keep running.
             # However, the process groups that the signal has skipped still need their SIGTERM.
             await self._stopper.stop_left_out(grace_s)
         return exit_code

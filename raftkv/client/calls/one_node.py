@@ -35,6 +35,10 @@ class NodeCall:
         # The number of failed attempts, including those whose auth token was rejected.
         self._failure_count = 0
 
+    def at(self, endpoint: Endpoint) -> NodeCall:
+        """Return a call to another node that has the same deadline."""
+        return NodeCall(self._context, endpoint, self._deadline)
+
     def remaining_s(self) -> float | None:
         """Return the timeout for an attempt that starts now, or None if there is no deadline."""
         return None if self._deadline is None else max(0.001, self._deadline - asyncio.get_running_loop().time())

@@ -47,6 +47,8 @@ ROUND_TRIP_MAX_S: Final = 5.0
 # Without a quorum, the client holds back writes that have at most this long left. It sends the other writes, because by
 # default a node rejects them after 7 s, which is before their deadline.
 UNSENT_WITHIN_S: Final = 10.0
+# A restored cluster takes its revision from the clock in microseconds, so its revision leaps by more than this.
+_LEAP_MIN: Final = 1_000_000
 # These aliases are faster, because Python 3.11 looks up enum members slowly.
 _UNKNOWN = ServerKind.UNKNOWN
 _RAFTKV = ServerKind.RAFTKV
@@ -389,9 +391,8 @@ class ClusterView(Generic[NodeT]):
         term = header.raft_term
         leader_id = header.leader
         revision = header.revision
-        # This comparison is faster than `max`.
         if revision > self.highest_revision:
-            self.highest_revision = revision
+            self.on_revision(revision)
         if member_id != node.member_id and member_id:
             node.member_id = member_id
             self._changed()
@@ -409,7 +410,10 @@ class ClusterView(Generic[NodeT]):
 
     def on_revision(self, revision: int) -> None:
         """Record that the cluster has reached `revision`."""
-        if revision > self.highest_revision:
+        if revision - self.highest_revision > _LEAP_MIN and self.highest_revision and self.kind is _RAFTKV:
+            # A restored cluster may be in a lower term than the last one, so the view would ignore all its leaders.
+            self.on_history_replaced(revision)
+        elif revision > self.highest_revision:
             self.highest_revision = revision
 
     def on_history_replaced(self, revision: int) -> None:

@@ -349,7 +349,10 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def snapshot(self, file_obj: IO[bytes]) -> None:
-        """Write a snapshot to a binary file. It comes from the first of the client's configured hosts that responds."""
+        """Write a snapshot to a binary file. It comes from the first of the client's configured hosts that responds.
+
+        The call fails if that node has no quorum, because its snapshot could lack acknowledged writes.
+        """
         for chunk in self.sdk.maintenance.snapshot(endpoint=self._own_node()[0], timeout=self.timeout):
             file_obj.write(chunk)
 

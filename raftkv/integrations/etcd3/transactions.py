@@ -65,7 +65,7 @@ def Get(key: Text, range_end: Text | None = None) -> raftkv.Get:
 
 
 def Delete(key: Text, range_end: Text | None = None, prev_kv: bool = False) -> raftkv.Delete:
-    return raftkv.Delete(key, range_end or None, prev=prev_kv)
+    return raftkv.Delete(key, end=range_end or None, prev=prev_kv)
 
 
 def Txn(

@@ -48,7 +48,7 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
     try:
         runs = (await client.range(keys.runs, prefix=True, keys_only=True, serializable=False)).items
         if len(runs) > 1:
-            delete = Delete(keys.runs, runs[-1].key)
+            delete = Delete(keys.runs, end=runs[-1].key)
         elif runs or await client.get(keys.record, serializable=False):
             delete = Delete(runs[0].key if runs else keys.record)
         else:
@@ -230,7 +230,7 @@ class Recorder:
         first = self._first_number or 0
         ops: list[Op] = [] if record == self._written_record else [Put(keys.record, job_records.encode(record))]
         if first + oldest > 0:
-            ops.append(Delete(keys.runs, keys.run(first + oldest)))
+            ops.append(Delete(keys.runs, end=keys.run(first + oldest)))
         ops += [
             Put(keys.run(first + position), job_records.encode(run, fence=self._guard.token))
             for position, run in runs.items()

@@ -116,7 +116,7 @@ class SnapshotStore:
         """Delete the snapshots with a version below `before`."""
         kinds = b"snapshots", b"parts"
         deletes = tuple(
-            Delete(self._key(kind, name, version=0), self._key(kind, name, version=before)) for kind in kinds
+            Delete(self._key(kind, name, version=0), end=self._key(kind, name, version=before)) for kind in kinds
         )
         published = Key(deletes[0].key, deletes[0].end)
         await overwrite(self._client, [published], deletes, partial(commit_with_retries, self._client))

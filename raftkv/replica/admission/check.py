@@ -16,17 +16,26 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Protocol
 
+from raftkv._pb.state_pb2 import ClusterStart
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import Append, Heartbeat, PreVote, Vote
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import DirectoryId, DirectoryIdentity, Index, NodeId, Role, TermStart
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
-from raftkv.replica.admission.greeting import TOO_OLD, Greeting, GreetingRefusal, GreetingVerdict
+from raftkv.replica.admission.greeting import LEVEL_TOO_LOW, TOO_OLD, Greeting, GreetingRefusal, GreetingVerdict
 from raftkv.replica.admission.lineage import LEGACY, LEGACY_ID, Lineage
 from raftkv.replica.admission.standing import Standing
-from raftkv.replica.levels import FEATURE_LEVEL
-from raftkv.state.commands import JUMP_CONTEXT, Group, encode_batch
+from raftkv.replica.levels import CLUSTER_START_LEVEL, FEATURE_LEVEL
+from raftkv.state.commands import (
+    BUMP_MIN,
+    JUMP_CONTEXT,
+    JUMP_SIZE,
+    CommandKind,
+    Group,
+    context_with_command,
+    encode_batch,
+)
 
 RIVAL_REDIALS = 10
 """A refused peer keeps dialing. If it is silent for this many redial intervals, it is assumed to have stopped."""
@@ -121,6 +130,9 @@ class AdmissionHost(Protocol):
     def new_lineage(self) -> tuple[int, int]:
         """Return a random id above `LEGACY_ID` for a new lineage, and the current Unix time."""
 
+    def new_start(self) -> tuple[int, int]:
+        """Return 63 random bits for a CLUSTER_START, and the current Unix time in microseconds."""
+
     def term_starts(self) -> Sequence[TermStart]:
         """Return the first entry of each recent term whose start has been removed by log compaction."""
 
@@ -188,7 +200,7 @@ class AdmissionCheck:
         # The first entry of each term of this leader holds no commands, only this process's random `incarnation`
         # number. That makes the entry unique, so that two leaders of the same term can be told apart.
         raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
-        raft.cloned_election_context = JUMP_CONTEXT
+        raft.start_context = self._start_context
         # The first entry of each recent term, as reported by the sender of the snapshot that is being received.
         self._snapshot_term_starts: Sequence[TermStart] = ()
         # For each peer's data directory whose committed entries conflict with this node's, the tick at which this node
@@ -306,6 +318,17 @@ class AdmissionCheck:
         self.update()
         return refusal and refusal._replace(greeting=self.greeting(sender))
 
+    def check_forwarded(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
+        """Check the greeting that comes with a client's request which a peer forwards. Return the refusal, or None.
+
+        The greeting's term and index are not checked for a rollback. The peer's later acknowledgements can overtake
+        them, and a forwarded request carries no vote or acknowledgement.
+        """
+        self._hear(sender, greeting)
+        refusal = self._objection(sender, greeting)
+        self.update()
+        return refusal and refusal._replace(greeting=self.greeting(sender))
+
     def closed(self, caller: PeerCaller) -> None:
         """Handle the end of an admitted stream."""
         self.callers.pop(caller, None)
@@ -408,6 +431,8 @@ class AdmissionCheck:
             return GreetingRefusal(mismatch)
         if greeting.is_too_old:
             return GreetingRefusal(TOO_OLD)
+        if greeting.level < self.lineage.level:
+            return GreetingRefusal(LEVEL_TOO_LOW)
         if self._is_foreign(greeting):
             return GreetingRefusal(
                 "another history: the nodes' data comes from different bootstraps, restores or recoveries"
@@ -460,6 +485,8 @@ class AdmissionCheck:
             return
         self._rivals.pop(sender, None)
         self._invited.pop(sender, None)
+        if other.id and other.id == self.lineage.id:
+            self._require_level(other.level)
         if other.is_superseded:
             if other.id == self.lineage.id:
                 self._save(replace(self.lineage, is_superseded=True))
@@ -552,6 +579,12 @@ class AdmissionCheck:
         self._host.greet_again()
         self.update()
 
+    def _require_level(self, level: int) -> None:
+        """Refuse the peers below the feature level `level` from now on, and tell the other peers to do the same."""
+        if level > self.lineage.level:
+            self._save(replace(self.lineage, level=level))
+            self._host.greet_again()
+
     def _save(self, lineage: Lineage) -> None:
         if lineage != self.lineage:
             self.lineage = lineage
@@ -573,6 +606,22 @@ class AdmissionCheck:
         lineage_id, now_s = self._host.new_lineage()
         # A cluster without founding members is already formed, and the other members' logs count as `LEGACY`.
         self._bind(replace(self.lineage, id=lineage_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
+
+    def _start_context(self) -> bytes:
+        """Return the command for the conf change that forms the cluster or registers its copied data directories."""
+        raft = self._raft
+        voters = [self._greetings[voter] for voter in raft.conf.voters if voter in self._greetings]
+        if not self.lineage.level and any(voter.level < CLUSTER_START_LEVEL for voter in voters):
+            return JUMP_CONTEXT if raft.cloned_election else b""
+        # An absent member or a learner may run a version that would diverge on this command.
+        self._require_level(CLUSTER_START_LEVEL)
+        # Of the clusters that are being formed, only a restored or recovered one has such a high index. An empty
+        # cluster, and a snapshot of etcd that is to keep its revision, begin at the index 0 or 1.
+        bump = JUMP_SIZE if raft.cloned_election else BUMP_MIN if raft.log.applied >= BUMP_MIN else 0
+        random_bits, now_us = self._host.new_start()
+        # The highest bit tells the new session ids from all those of clusters without a start id.
+        start = ClusterStart(id=1 << 63 | random_bits, clock_us=now_us, bump=bump)
+        return context_with_command(CommandKind.CLUSTER_START, start.SerializeToString())
 
     def on_event(self, event: RaftEvent) -> None:
         """React to a Raft event: a conflict between committed entries, a won election, or an accepted snapshot."""
@@ -618,7 +667,8 @@ class AdmissionCheck:
         for caller in list(self.callers):
             greeting = caller.greeting
             is_refused = greeting.directory.id in self._forked_at or self._is_foreign(greeting)
-            if not self._may(Act.TALK) or is_refused or self._is_long_removed(caller):
+            is_too_old = greeting.level < self.lineage.level
+            if not self._may(Act.TALK) or is_refused or is_too_old or self._is_long_removed(caller):
                 self._close(caller)
         self._update_standing()
 

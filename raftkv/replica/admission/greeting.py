@@ -32,6 +32,11 @@ TOO_OLD = (
     f"every node to {OLDEST_PEER} first, or stop all nodes before you start them with the new version"
 )
 """The reason with which a node refuses a peer of a release before `OLDEST_PEER`."""
+LEVEL_TOO_LOW = (
+    "a member runs raftkv 0.11.0, which cannot take part in a cluster that 0.12.0 or later has formed, restored or "
+    "started from file copies: upgrade that member"
+)
+"""The reason with which a node refuses a peer below `Lineage.level`."""
 
 _NO_PROMISE = Promise()
 _NO_ENTRY = EntryMark()

@@ -15,14 +15,17 @@ only to a lineage that began with the same state.
 from __future__ import annotations
 
 import struct
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 from raftkv.raft.types import Index, LogReader
+from raftkv.replica.levels import CLUSTER_START_LEVEL
+from raftkv.state.layout.keys import STARTED_FORMAT
 from raftkv.state.store import StateDamaged
 
 LEGACY_ID = 1
 """The id of every lineage that was begun by a version without lineage ids. Such lineages cannot be told apart."""
 
+# The 8 bytes of `Lineage.level` follow, unless a release before 0.12.0 has stored the lineage.
 _LAYOUT = struct.Struct(">QQQQ??")
 
 
@@ -42,15 +45,18 @@ class Lineage:
     """Whether the cluster was formed without this node's data directory. If so, the node must not form it again."""
     is_superseded: bool = False
     """Whether this lineage has met an older cluster that is still running. If so, the lineage never serves again."""
+    level: int = 0
+    """The feature level that a node needs to take part in this lineage, or 0 if any admitted version will do."""
 
     def encode(self) -> bytes:
-        return _LAYOUT.pack(*astuple(self))
+        return _LAYOUT.pack(*astuple(self)[:-1]) + self.level.to_bytes(8, "big")
 
     @classmethod
     def decode(cls, data: bytes) -> Lineage:
         if len(data) < _LAYOUT.size:
             raise StateDamaged(f"the log's record of its history has {len(data)} bytes, expected {_LAYOUT.size}")
-        return cls(*_LAYOUT.unpack_from(data))
+        level = int.from_bytes(data[_LAYOUT.size :][:8], "big")
+        return replace(cls(*_LAYOUT.unpack_from(data)), level=level)
 
     def excludes(self, other: Lineage) -> bool:
         """Return whether a node of this lineage and a node of the lineage `other` can never share a log."""
@@ -63,13 +69,14 @@ class Lineage:
 LEGACY = Lineage(LEGACY_ID)
 
 
-def lineage_at_start(saved: bytes, log: LogReader, state_hash: int) -> Lineage:
+def lineage_at_start(saved: bytes, log: LogReader, state_hash: int, state_format: int) -> Lineage:
     """Return the lineage of a starting node.
 
     Args:
         saved: the encoded `Lineage` that is stored with the node's log; empty if there is none.
         log: the node's log.
         state_hash: the rolling hash of the node's state.
+        state_format: the format number of the node's state.
     """
     last = log.last_index()
     snapshot = log.snapshot()
@@ -80,5 +87,6 @@ def lineage_at_start(saved: bytes, log: LogReader, state_hash: int) -> Lineage:
         return lineage
     if last == snapshot.index and snapshot.conf.founders:
         # The node was restored, and nothing has been appended to its log since.
-        return Lineage(origin=state_hash | 1, base=last)
+        level = CLUSTER_START_LEVEL if state_format >= STARTED_FORMAT else 0
+        return Lineage(origin=state_hash | 1, base=last, level=level)
     return LEGACY

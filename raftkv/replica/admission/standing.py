@@ -28,7 +28,7 @@ class Remedy(enum.Enum):
         "to join the running cluster, run `raftkv member replace NAME` against one of its nodes; this node then keeps "
         "its present data in preserved-*. If it is not a member there, start it with an empty data directory, and with "
         "--join in place of --initial-cluster. To go on with this node's data instead, stop all nodes and run "
-        "`raftkv recover` on its data directory, with a --bump-revision that takes it beyond that cluster's revision"
+        "`raftkv recover` on its data directory"
     )
     JOIN = (
         "stop the node; to reuse the machine, empty the data directory except for any preserved-*, and restart with "
@@ -39,8 +39,8 @@ class Remedy(enum.Enum):
         "the data directories that are left"
     )
     CHOOSE = (
-        "if a node was left out of a restore or recovery, let `raftkv doctor` compare the revisions of all nodes, and "
-        "only then stop that node and restore it like the others. If not, start the members that are down: "
+        "if a node was left out of a restore or recovery, stop that node and restore it like the others; "
+        "`raftkv doctor` names it. If not, start the members that are down: "
         "the cluster resumes if a majority of its voters still has its data. "
         "Otherwise stop all nodes, and give all of them the same data, with `raftkv recover` "
         "or with `raftkv snapshot restore` of one backup"

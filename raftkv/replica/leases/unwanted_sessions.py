@@ -40,7 +40,9 @@ class UnwantedSessions:
         excess = machine.stored_result_bytes - self._stored_bytes_max
         if excess > 0:
             sizes = machine.session_sizes
-            for session in heapq.nlargest(SESSIONS_PER_PROPOSAL, sizes, key=lambda session: (sizes[session], session)):
+            # Of equally large sessions, the newest ends first. Without the start id, an id grows with the log index.
+            largest = heapq.nlargest(SESSIONS_PER_PROPOSAL, sizes, key=lambda each: (sizes[each], each ^ auth.start_id))
+            for session in largest:
                 sessions.append(session)
                 if (excess := excess - sizes[session]) <= 0:
                     break

@@ -195,8 +195,8 @@ class Caller:
         identity = self._identity or self._find_identity()
         # Attach the caller's identity even while authentication is disabled, because authentication may be enabled
         # before the command is applied. Skip the wrapper that carries the identity if the cluster has never had
-        # restrictions (users, roles or quotas), because there are then no permissions to check.
-        if identity and machine.has_had_restrictions:
+        # users, because there are then no permissions to check.
+        if identity and machine.has_had_users:
             return _AS_USER, encode_as_user(identity, kind, payload)
         if machine.auth.enabled:
             raise self._unidentified_error()

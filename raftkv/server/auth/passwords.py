@@ -104,14 +104,16 @@ class Passwords:
             await asyncio.sleep(REPEATED_FAILURE_BATCH_S - elapsed_s)
 
     async def check(self, attempt: LoginAttempt, password: str) -> bool:
-        """Return whether the password is correct.
+        """Return whether the password is correct. An empty password never is, even if it matches the hash.
 
         Raises:
             TooManyRequests: the login exceeds a limit, so the password was not checked.
         """
         self._limits.check_guess_allowed(attempt)
         raw = _significant_bytes(attempt, password)
-        if not attempt.password_hash or len(raw) > PASSWORD_BYTES_MAX:
+        # bcrypt cannot tell the empty password from one that consists of NUL bytes.
+        is_empty = not raw.strip(b"\0")
+        if is_empty or not attempt.password_hash or len(raw) > PASSWORD_BYTES_MAX:
             self._limits.charge_guess(attempt)
             return False
         digest = self._digest(attempt, raw)

@@ -6,6 +6,9 @@ A token contains the *auth revision*, which counts changes to users and roles. T
              As in etcd, each use restarts the token's TTL, but only at the node that receives the token.
     JWT      etcd's claims `username`, `revision` and `exp`, and the cluster id as `aud`. It expires at `exp`.
 
+A cluster that was restored or formed anew can have the same id, users and auth revision as an earlier one. A token is
+therefore bound to the cluster's start id: by the signature of a simple token, or by the claim `start` of a JWT.
+
 Verifying a token yields an *identity*: the user id and the auth revision at login, packed with the struct `IDENTITY`.
 This module does not check whether the identity has been revoked since the login. `AuthState.rights_of` does that.
 """
@@ -50,12 +53,12 @@ class Tokens:
         self._clock = wall_clock
         self._cache: dict[str, _VerifiedToken] = {}
 
-    def issue(self, user: StoredUser, revision: int) -> str:
+    def issue(self, user: StoredUser, revision: int, start_id: int) -> str:
         """Return a token for a user whose password was correct at this auth revision."""
         now = math.ceil(self._clock())
         if self._jwt is None:
             body = f"{self._cluster_id_hex}.{user.id:x}.{revision:x}.{now:x}"
-            return f"{body}.{_signature(user, body)}"
+            return f"{body}.{_signature(user, body, start_id)}"
         import jwt
 
         claims = {
@@ -63,6 +66,7 @@ class Tokens:
             "revision": revision,
             "exp": now + int(self._ttl_s),
             "aud": self._cluster_id_hex,
+            "start": f"{start_id:x}",
         }
         return jwt.encode(claims, self._jwt.signing_key, self._jwt.method)
 
@@ -102,7 +106,9 @@ class Tokens:
         if revision > auth.revision:
             raise TokenNewerThanState
         user = auth.users_by_id.get(user_id)
-        if user is None or not user.token_key or not hmac.compare_digest(signature, _signature(user, body)):
+        if user is None or not user.token_key:
+            return None
+        if not hmac.compare_digest(signature, _signature(user, body, auth.start_id)):
             return None
         return _VerifiedToken(IDENTITY.pack(user_id, revision), issued_at + self._ttl_s)
 
@@ -121,8 +127,12 @@ class Tokens:
             return None
         if revision > auth.revision:
             raise TokenNewerThanState
-        return None if user is None or revision < 0 else _VerifiedToken(IDENTITY.pack(user.id, revision), expires)
+        # An operator's own program that signs tokens cannot know the start id, and so omits the claim.
+        if user is None or revision < 0 or claims.get("start") not in (None, f"{auth.start_id:x}"):
+            return None
+        return _VerifiedToken(IDENTITY.pack(user.id, revision), expires)
 
 
-def _signature(user: StoredUser, body: str) -> str:
-    return hmac.digest(user.token_key, body.encode(), "sha256")[:16].hex()
+def _signature(user: StoredUser, body: str, start_id: int) -> str:
+    signed = f"{body}.{start_id:x}" if start_id else body
+    return hmac.digest(user.token_key, signed.encode(), "sha256")[:16].hex()

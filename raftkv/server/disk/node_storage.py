@@ -27,7 +27,7 @@ import structlog
 from raftkv._pb import raft_pb2
 from raftkv.common import journal
 from raftkv.common.node_files import DATABASE
-from raftkv.common.own_files import remove_folder, write_own_file
+from raftkv.common.own_files import remove_claimed_folder, write_own_file
 from raftkv.common.safe_messages import safe_message_of
 from raftkv.raft.types import ConfState, DirectoryIdentity, NodeId
 from raftkv.replica.effects import Apply
@@ -44,6 +44,7 @@ from raftkv.storage.data_dir import (
     GROWTH_NAME,
     UNCUT_NAME,
     check_reachable,
+    is_operators_copy,
     make_private,
     note_damage_for_next_start,
     remove_leftovers,
@@ -51,11 +52,18 @@ from raftkv.storage.data_dir import (
     state_directories,
     write_peers,
 )
-from raftkv.storage.errors import DAMAGE_ADVICE, DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
+from raftkv.storage.errors import (
+    DAMAGE_ADVICE,
+    DAMAGED_STORE_ADVICE,
+    NodeFatal,
+    StoreDamaged,
+    StoreForeign,
+    StoreOccupied,
+)
 from raftkv.storage.leveldb.engine import has_database, is_locked
 from raftkv.storage.leveldb.table_mapping import use_up_mappings
 from raftkv.storage.log.keys import Identity
-from raftkv.storage.log.opening import log_has_members, readable_owner, watermark_path
+from raftkv.storage.log.opening import FIRST_STATE_NAME, log_has_members, readable_owner, watermark_path
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.set_aside import REJOINING_FILE, newest_facts
 from raftkv.storage.state_store import StateStore
@@ -122,10 +130,17 @@ def must_join(config: NodeConfig) -> bool:
     check_reachable(config.data_dir)
     log = config.data_dir / "log"
     if not has_database(log) and readable_owner(log) is None:
-        # The log is missing. If a new log were created, an existing state would be deleted as a leftover.
+        # The log is missing. If a new log were created, the node's state would be deleted as a leftover.
+        # A wipe spares an operator's copy. Elsewhere, a state without a claim may have been made by 0.11.0.
+        is_wiped = not (config.data_dir / identity_file.FILE_NAME).exists()
         for state in state_directories(config.data_dir):
-            if has_database(state):
+            if not has_database(state):
+                continue
+            if not (is_wiped and is_operators_copy(state)):
                 raise StoreDamaged(log, f"is missing, but {state.name} exists", DAMAGED_STORE_ADVICE)
+            if state.name == FIRST_STATE_NAME:
+                fault = "holds older data, and a new node needs this name; nothing was changed"
+                raise StoreOccupied(state, fault, "move it out of the data directory")
     is_joiner = bool(config.join or config.initial_cluster_state == "existing")
     return is_joiner and not log_has_members(log)
 
@@ -193,7 +208,7 @@ class NodeStorage:
         """The id of this node's data directory, by which the cluster detects a replaced disk."""
         self.is_copy = claim.copied
         """True if the directory turned out to be a copy of another one and was therefore given a new id."""
-        # This deletes all state directories but the current one.
+        # This deletes all of the node's state directories but the current one.
         remove_leftovers(self.directory, self.log.state_name)
 
     def _load_state(self) -> None:
@@ -425,7 +440,7 @@ class NodeStorage:
 
     def remove_unused_state(self, name: str) -> None:
         """Delete the state of a received snapshot that was not installed. Callable from any thread."""
-        remove_folder(self.directory / name, DATABASE)
+        remove_claimed_folder(self.directory / name, DATABASE)
 
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         """Make the next start move the data to another directory, and rejoin the cluster that `facts` describe."""

@@ -67,9 +67,10 @@ class NodeAdmissionHost:
         self._on_votes_ignored = on_votes_ignored
         self._logged = standing.GOOD
         self._logged_rivals: set[NodeId] = set()
+        machine = storage.machine
         self.admission_check = AdmissionCheck(
             raft,
-            lineage_at_start(storage.log.lineage, storage.log, storage.machine.rolling_hash),
+            lineage_at_start(storage.log.lineage, storage.log, machine.rolling_hash, machine.state_format),
             self,
             cluster_id=storage.identity.cluster_id,
             incarnation=incarnation,
@@ -116,6 +117,9 @@ class NodeAdmissionHost:
 
     def new_lineage(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + self._environment.random.getrandbits(63), max(0, int(self._environment.wall_clock()))
+
+    def new_start(self) -> tuple[int, int]:
+        return self._environment.random.getrandbits(63), int(self._environment.wall_clock() * 1e6)
 
     def term_starts(self) -> Sequence[TermStart]:
         return self._storage.log.term_starts

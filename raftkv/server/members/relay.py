@@ -23,6 +23,7 @@ from raftkv.server.grpc_errors import ErrorStatus, RelayedError, status_for_erro
 from raftkv.server.members.changes import MemberChanges
 from raftkv.server.members.join import MEMBERS_PATH, call_node
 from raftkv.server.node_api import NodeApi
+from raftkv.server.peers.greeting import from_status
 from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, Peers
 
@@ -46,7 +47,7 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
         deadline: when to stop waiting, as `loop.time()`.
     Raises:
         RelayedError: the leader rejected the request, or its response did not arrive.
-        OSError: the leader cannot be reached; nothing was sent.
+        OSError: the leader cannot be reached, or has refused this node; nothing was executed.
     """
     address = peers.address(leader)
     if address is None:
@@ -62,7 +63,9 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
             call.half_close()
             response = await call.read()
     except CallStatus as status:
-        # The call has ended with a gRPC error.
+        # Only a refusal of this node has a greeting, and the leader sends that before it reads the request.
+        if from_status(status).greeting is not None:
+            raise ConnectionRefusedError(status.reason) from status
         raise RelayedError(ErrorStatus.relayed(status.code, status.reason, status.trailers)) from status
     except TimeoutError as error:
         raise _timeout_error() from error

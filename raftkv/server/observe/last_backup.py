@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
+from raftkv._pb.maintenance_pb2 import UnconfirmedBackup
 from raftkv.common.own_files import write_own_file
 from raftkv.storage.data_dir import LAST_BACKUP_NAME
 
@@ -26,10 +27,26 @@ class LastBackup:
         self._clock = clock
         self._wall_clock = wall_clock
         self._started_at = clock()
+        self._unconfirmed_since: float | None = None
         self.time = 0
         """The time of the last backup in seconds since 1970, or 0 if no backup is known."""
         with contextlib.suppress(OSError, ValueError):
             self.time = int(self._path.read_text()[:12])
+
+    def await_confirmation(self) -> None:
+        """Note that a backup has been sent to a client that will confirm it."""
+        self._unconfirmed_since = self._clock()
+
+    def unconfirmed(self) -> UnconfirmedBackup:
+        """Describe the last backup that has been sent and still awaits its confirmation."""
+        if self._unconfirmed_since is None:
+            return UnconfirmedBackup()
+        return UnconfirmedBackup(exists=True, age_seconds=self._clock() - self._unconfirmed_since)
+
+    async def confirm(self) -> None:
+        """Record the backup that a client has confirmed."""
+        self._unconfirmed_since = None
+        await self.record()
 
     async def record(self) -> None:
         """Record the current time as the time of the last backup, in memory and in the file."""

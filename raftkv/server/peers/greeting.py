@@ -10,7 +10,7 @@ ignored.
     raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
     raftkv-yours      the called node's registered directory id, and the index that its log must reach; optional
     raftkv-version    the caller's version of raftkv; a release before `OLDEST_PEER` is refused
-    raftkv-level      which log entries the caller understands; see `raftkv.replica.levels`
+    raftkv-level      which log entries the caller understands (`raftkv.replica.levels`); see also `to_call_headers`
     raftkv-address    where the caller listens for peers
 
     raftkv-history    the fields of the caller's `Lineage`
@@ -38,6 +38,18 @@ from raftkv.rpc.call import CallStatus
 
 BLANK = "blank"
 """The value of `raftkv-log` for a node that does not know the cluster's members yet."""
+
+
+def to_call_headers(greeting: Greeting) -> tuple[tuple[str, str], ...]:
+    """Return the greeting as the metadata of a call to a peer.
+
+    A node of 0.11.0 accepts entries from any later version, and would misapply those that it does not know. If the
+    lineage has such entries, a "+" therefore follows the level. That node cannot parse it, and refuses the call.
+    """
+    headers = dict(to_headers(greeting))
+    if greeting.lineage.level:
+        headers["raftkv-level"] += "+"
+    return tuple(headers.items())
 
 
 def to_headers(greeting: Greeting) -> tuple[tuple[str, str], ...]:
@@ -79,7 +91,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
     blank = headers.get("raftkv-log", BLANK) == BLANK
     term, last, *_ = (0, 0) if blank else _parse(headers, "raftkv-log", 2)
     your_directory, your_last, *_ = _parse(headers, "raftkv-yours", 2) if "raftkv-yours" in headers else (0, 0)
-    lineage_id, began_s, origin, base, is_latecomer, is_superseded, *_ = _parse(headers, "raftkv-history", 6)
+    lineage_id, began_s, origin, base, is_latecomer, is_superseded, *more = _parse(headers, "raftkv-history", 6)
     entries = _parse(headers, "raftkv-entries", 6)
     applied, your_term, invited, has_data, is_formed, leader, *_ = _parse(headers, "raftkv-standing", 6)
     terms = _parse(headers, "raftkv-terms", 4) if "raftkv-terms" in headers else []
@@ -93,7 +105,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
         last=last,
         blank=blank,
         yours=Promise(your_directory, your_term, your_last),
-        lineage=Lineage(lineage_id, began_s, origin, base, bool(is_latecomer), bool(is_superseded)),
+        lineage=Lineage(lineage_id, began_s, origin, base, bool(is_latecomer), bool(is_superseded), *more[:1]),
         applied=applied,
         committed=EntryMark(*entries[:3]),
         newest=EntryMark(*entries[3:6]),
@@ -130,7 +142,7 @@ def _format(numbers: Iterable[int]) -> str:
 def _parse(headers: Mapping[str, str], name: str, count: int) -> list[int]:
     """Parse the header `name` as a list of at least `count` numbers. Later versions of raftkv may send more numbers."""
     with contextlib.suppress(KeyError, ValueError):
-        numbers = [int(part, 16) for part in headers[name].split(".")]
+        numbers = [int(part, 16) for part in headers[name].removesuffix("+").split(".")]
         if len(numbers) >= count and all(0 <= number < 1 << 64 for number in numbers):
             return numbers
     raise ValueError(f"{name}: expected {count} or more hexadecimal numbers of 64 bits, separated by dots")

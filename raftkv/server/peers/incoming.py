@@ -177,13 +177,16 @@ class PeerService:
         call.send(raft_pb2.PeerClosed().SerializeToString())
 
     def check_caller(self, call: Call, *, is_snapshot: bool = False) -> NodeId:
-        """Check that the caller may talk to this node, and return its id.
+        """Check that the sender of a snapshot or of a forwarded request may talk to this node, and return its id.
 
         Raises:
             CallStatus: the caller may not talk to this node.
         """
         sender, greeting = self._identify(call.headers)
-        refusal = self._admission_check.check_call(sender, greeting, is_snapshot=is_snapshot)
+        if is_snapshot:
+            refusal = self._admission_check.check_call(sender, greeting, is_snapshot=True)
+        else:
+            refusal = self._admission_check.check_forwarded(sender, greeting)
         self._handler.on_greeted(None)
         if refusal:
             raise to_status(refusal)

@@ -33,7 +33,7 @@ from raftkv.rpc.dialing import Dial, dial
 from raftkv.server.observe.measures import LinkMeasures
 from raftkv.server.peers import codec
 from raftkv.server.peers.codec import PeerMessage
-from raftkv.server.peers.greeting import from_status, to_headers
+from raftkv.server.peers.greeting import from_status, to_call_headers
 from raftkv.server.peers.link_log import LinkLog
 from raftkv.server.tasks import Spawn
 
@@ -298,7 +298,7 @@ class Peers:
             ("raftkv-from", f"{self._node_id:x}"),
             ("raftkv-to", f"{peer:x}"),
             ("raftkv-incarnation", f"{self._incarnation:x}"),
-            *to_headers(self.handler.greeting(peer, with_snapshot=with_snapshot)),
+            *to_call_headers(self.handler.greeting(peer, with_snapshot=with_snapshot)),
         )
 
     def update(self, spawn: Spawn, addresses: Mapping[NodeId, Sequence[str]]) -> None:

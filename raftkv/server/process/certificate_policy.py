@@ -1,4 +1,4 @@
-"""Checks a certificate against the allowed names and a revocation list, after OpenSSL has verified it."""
+"""Checks a certificate against the allowed names and purposes, and a revocation list, after OpenSSL has verified it."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ import ipaddress
 import re
 import ssl
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.common.user_text import as_utf8, split_list, unquoted
-from raftkv.rpc.tls import common_name_in
+from raftkv.common.user_text import as_utf8, read_limited, split_list, unquoted
+from raftkv.rpc.tls import PEM_BYTES_MAX, common_name_in
 from raftkv.server.errors import ConfigError
 from raftkv.server.settings.config import NodeConfig
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
 
 _PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
 # Decoding a certificate can raise these errors even after a successful handshake. OpenSSL accepts some certificates
@@ -22,7 +25,7 @@ _UNREADABLE: Final = "a certificate in its chain cannot be decoded"
 
 
 class CertificatePolicy:
-    """The allowed names and the revocation list for the certificates that one port accepts."""
+    """The allowed names and purposes, and the revocation list for the certificates that one port accepts."""
 
     def __init__(self, config: NodeConfig, side: str) -> None:
         """Load the policy of one port. `side` selects the port's settings: "client" or "peer".
@@ -31,9 +34,10 @@ class CertificatePolicy:
             ConfigError: the revocation list cannot be used.
         """
         self._common_names = _common_names(getattr(config, f"{side}_cert_allowed_cn"))
-        if side == "peer":
-            self._common_names |= _extra_peer_names(config)
         self._hosts = split_list(getattr(config, f"{side}_cert_allowed_hostname"))
+        # Without a list of allowed peers, only its purposes tell a node's certificate from that of an application. A
+        # node also serves with its certificate, so that certificate always allows server authentication.
+        self._requires_server_usage = side == "peer" and not (self._common_names or self._hosts)
         self._crl_setting = f"{side}_crl_file"
         self.crl_file: str = getattr(config, self._crl_setting)
         self._crl: bytes | None = None
@@ -45,7 +49,7 @@ class CertificatePolicy:
         if not self.crl_file:
             return False
         try:
-            crl = Path(self.crl_file).read_bytes()
+            crl = read_limited(Path(self.crl_file), PEM_BYTES_MAX)
         except OSError as error:
             raise ConfigError(self._crl_setting, f"cannot read {self.crl_file!r}: {error.strerror}") from None
         if crl == self._crl:
@@ -57,6 +61,28 @@ class CertificatePolicy:
             problem = f"{self.crl_file!r} is not a complete certificate revocation list in PEM or DER format"
             raise ConfigError(self._crl_setting, problem) from None
         return True
+
+    def check_own_certificate(self, pem: bytes) -> None:
+        """Raise `ConfigError` if peers with these settings would refuse the node's own certificate by mistake."""
+        from cryptography import x509
+
+        certificate = x509.load_pem_x509_certificates(pem)[0]
+        try:
+            names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        except ValueError:
+            # Peers decode the subject with OpenSSL, which also accepts text in Latin-1.
+            names = []
+        for name in names[-1:]:
+            _check_commas(self._common_names, str(name.value))
+        if self._requires_server_usage:
+            try:
+                _may_serve(certificate)
+            except ValueError as error:
+                raise ConfigError(
+                    "peer_cert_file",
+                    f"its extensions cannot be read ({error}), so peers cannot tell it from a client's certificate; "
+                    "issue a correct certificate, or list the nodes in --peer-cert-allowed-cn",
+                ) from None
 
     def objection(self, connection: ssl.SSLObject) -> str:
         """Return why the certificate of an accepted connection is not allowed, or "" if it is."""
@@ -70,6 +96,8 @@ class CertificatePolicy:
         alternative_names = certificate.get("subjectAltName", ())
         if self._hosts and not any(_covers(each, host) for each in alternative_names for host in self._hosts):
             return "it is not valid for any of the allowed host names"
+        if self._requires_server_usage and (objection := _objection_to_usage(connection)):
+            return objection
         return self.revocation(connection)
 
     def revocation(self, connection: ssl.SSLObject) -> str:
@@ -90,30 +118,50 @@ class CertificatePolicy:
         return ""
 
 
-def split_names_warning(config: NodeConfig) -> str:
-    """Return a warning if splitting --peer-cert-allowed-cn at spaces and semicolons admits extra names, or else ""."""
-    if not (names := _extra_peer_names(config)):
-        return ""
-    listed = ", ".join(map(repr, sorted(names)))
-    return (
-        f"--peer-cert-allowed-cn is also split at spaces and semicolons, so it admits {listed}; "
-        "separate the names with commas, and set --peer-cert-exact-cn"
-    )
-
-
-def _common_names(text: str) -> set[str]:
+def _common_names(text: str) -> list[str]:
     """Split a list of common names at its commas. As in etcd, a name may contain spaces."""
-    return {name for part in unquoted(text).split(",") if (name := unquoted(part))}
+    return [name for part in unquoted(text).split(",") if (name := unquoted(part))]
 
 
-def _extra_peer_names(config: NodeConfig) -> set[str]:
-    """Return the extra names that result from splitting --peer-cert-allowed-cn at spaces and semicolons too.
+def _check_commas(allowed_names: list[str], own_name: str) -> None:
+    """Raise `ConfigError` if the node's name is only a word of an allowed name, and show the corrected list."""
+    # The other names may contain spaces on purpose.
+    corrected = [
+        word for name in allowed_names for word in (split_list(name) if own_name in split_list(name) else [name])
+    ]
+    if own_name in corrected and own_name not in allowed_names:
+        raise ConfigError(
+            "peer_cert_allowed_cn",
+            f"only commas separate names, so the list lacks this node's name {own_name!r}; "
+            f"write {','.join(corrected)!r}",
+        )
 
-    Other lists are split in that way, and a node must not be locked out by it. With --peer-cert-exact-cn, there are no
-    extra names.
-    """
-    text = config.peer_cert_allowed_cn
-    return set() if config.peer_cert_exact_cn else set(split_list(text)) - _common_names(text)
+
+def _objection_to_usage(connection: ssl.SSLObject) -> str:
+    """Return a message if the other side's certificate excludes server authentication, or else ""."""
+    from cryptography import x509
+
+    try:
+        if _may_serve(x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b"")):
+            return ""
+    except (ValueError, x509.InvalidVersion) as error:
+        return f"its extensions cannot be read ({error}); to admit it, list the nodes in --peer-cert-allowed-cn"
+    return "its extended key usage lacks serverAuth, so it belongs to a client and not to a node"
+
+
+def _may_serve(certificate: Certificate) -> bool:
+    """Return whether a certificate allows server authentication. Raise `ValueError` if any extension is invalid."""
+    from cryptography import x509
+    from cryptography.x509.oid import ExtendedKeyUsageOID
+
+    try:
+        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except x509.ExtensionNotFound:
+        # A certificate without this extension is valid for every purpose.
+        return True
+    except (x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+        raise ValueError(error) from None
+    return ExtendedKeyUsageOID.SERVER_AUTH in usages or ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in usages
 
 
 def _serials_in(crl: bytes) -> frozenset[int]:

@@ -158,6 +158,8 @@ class PortCertificates:
     def _build_contexts(self, pems: _Pems) -> None:
         now = datetime.now(UTC)
         chain = _validities(self._cert_setting, pems.certificate)
+        if self._is_for_peers:
+            self.policy.check_own_certificate(pems.certificate)
         # Only the first certificate of the chain must be unexpired. Clients may not need the others, such as a
         # cross-signed root.
         validities = {self._cert_setting: _Validity(max(each.start for each in chain), chain[0].end)}

@@ -37,6 +37,7 @@ from raftkv.state.backups.restoring import (
     BumpOverflow,
     convert_for_new_cluster,
     read_state_header,
+    restored_revision,
     summarize,
 )
 from raftkv.state.integrity.consistency import StateInconsistent, header_in, readable
@@ -73,15 +74,10 @@ class RestoreConfig:
     """The peer address of every node of the new cluster, by name."""
     initial_cluster_token: str
     """As in etcd, a string that goes into the ids of the cluster and its members."""
-    bump_revision: int | None = None
-    """The amount added to the old revision, log index and term, so that the new cluster never reuses their values.
-
-    The default is `BUMP_MIN` for a backup. For a snapshot of etcd, the default is to add nothing, which preserves the
-    earlier versions of keys.
-
-    The amount must also cover each restore, recovery or start from file copies since the backup. An attempt that never
-    served a client does not count, because nobody has seen its revisions.
-    """
+    bump_revision: int = BUMP_MIN
+    """The least amount by which the revision rises; see `restored_revision`."""
+    keep_revision: bool = False
+    """Whether to keep the revision and the history of a snapshot of etcd, which no client has used since."""
     skip_hash_check: bool = False
     """Whether to accept etcd's own database file, which has no checksum."""
     replace: bool = False
@@ -96,8 +92,10 @@ class RestoreConfig:
             raise ConfigError("name", f"{self.name!r} is not in --initial-cluster: {', '.join(members)}{hint}")
         if not self.initial_cluster_token or len(self.initial_cluster_token) > 256:
             raise ConfigError("initial_cluster_token", "must have 1 to 256 characters")
-        if self.bump_revision is not None and not BUMP_MIN <= self.bump_revision <= BUMP_MAX:
+        if not BUMP_MIN <= self.bump_revision <= BUMP_MAX:
             raise ConfigError("bump_revision", f"{self.bump_revision} must be from {BUMP_MIN} to {BUMP_MAX}")
+        if self.keep_revision and self.bump_revision != BUMP_MIN:
+            raise ConfigError("keep_revision", "contradicts --bump-revision; give only one of them")
 
     @property
     def identity(self) -> Identity:
@@ -176,14 +174,14 @@ class RecoverConfig:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The result of `restore`: the ids and the revision that the new node starts with."""
+    """The result of `restore`: the ids of the new node, and what it was made from."""
 
     cluster_id: int
     node_id: int
-    revision: int
-    """The revision with which the new cluster begins."""
     backup_revision: int
     """The revision of the backup, or of the surviving directory."""
+    least_revision: int
+    """The revision from which the first leader raises it."""
     from_etcd: Converted | None = None
     """A report on the imported data if the restored file was a snapshot of etcd, and None otherwise."""
     replaced: Path | None = None
@@ -222,6 +220,7 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
         config: describes the node that will use the directory.
         show_progress: a callback that reports the progress of reading the file.
     Raises:
+        ConfigError: `config.keep_revision` is set, but the file is not a snapshot of etcd.
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
 
@@ -232,8 +231,8 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
                 f"{file}: claims to be at index {index}, but its state is at {old_header.applied_index}"
             )
         mended = mend(state)
-        header = convert_for_new_cluster(state, config.bump_revision or BUMP_MIN)
-        restored = dataclasses.replace(_restored(config, header.revision, old_header.revision), mended=mended)
+        header = convert_for_new_cluster(state, config.bump_revision)
+        restored = dataclasses.replace(_restored(config, old_header.revision), mended=mended)
         return _Conversion(header.applied_index, header.applied_term, restored)
 
     with (
@@ -242,6 +241,8 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
     ):
         if isinstance(backup, BoltReader):
             return _restore_from_etcd(backup, config)
+        if config.keep_revision:
+            raise ConfigError("keep_revision", "applies only to a snapshot of etcd, but this is a backup of raftkv")
         index = backup.meta.index
         conversion, replaced = restore_data_dir(
             config.data_dir, backup, config.identity, config.conf, convert_state, replace=config.replace
@@ -257,25 +258,28 @@ class _Conversion(NamedTuple):
 
 def _restored(
     config: RestoreConfig,
-    revision: int,
     old_revision: int,
     replaced: Path | None = None,
     imported: Converted | None = None,
 ) -> Restored:
     identity = config.identity
-    return Restored(identity.cluster_id, identity.node_id, revision, old_revision, imported, replaced)
+    least_revision = old_revision if config.keep_revision else restored_revision(old_revision, config.bump_revision)
+    return Restored(identity.cluster_id, identity.node_id, old_revision, least_revision, imported, replaced)
 
 
 def _restore_from_etcd(snapshot: BoltReader, config: RestoreConfig) -> Restored:
     with new_data_dir(config.data_dir, replace=config.replace) as new:
         with contextlib.closing(StateStore.open(new.staging_dir / FIRST_STATE_NAME, create=True)) as state:
             imported = import_etcd(snapshot.entries, state, snapshot.digest)
-            bump = config.bump_revision
-            header = convert_for_new_cluster(state, bump) if bump else read_state_header(state)
+            header = (
+                read_state_header(state)
+                if config.keep_revision
+                else convert_for_new_cluster(state, config.bump_revision)
+            )
         create_log(new.staging_dir, config.identity, config.conf, lambda _: header)
     if not snapshot.has_hash:
         imported.notes.append("If etcd was killed, or this member was behind, its file lacks the latest writes.")
-    return _restored(config, header.revision, imported.revision, new.replaced, imported)
+    return _restored(config, imported.revision, new.replaced, imported)
 
 
 def recover(
@@ -320,10 +324,10 @@ def recover(
         on_step(f"Writing {config.data_dir}")
         note_sources(config.data_dir, staging_dir, sources)
         convert_state = partial(convert_for_new_cluster, bump=config.bump_revision)
-        header = create_log(staging_dir, restore_config.identity, restore_config.conf, convert_state)
+        create_log(staging_dir, restore_config.identity, restore_config.conf, convert_state)
         # Give the new directory the old one's owner, so that the node can open it even if root ran the recovery.
         copy_owner(staging_dir, old_cluster.path)
-    restored = _restored(restore_config, header.revision, old_cluster.revision, new.replaced)
+    restored = _restored(restore_config, old_cluster.revision, new.replaced)
     if replaced := new.replaced:
         # `replace` has moved the old data, so the report must name the new paths.
         old_cluster = dataclasses.replace(

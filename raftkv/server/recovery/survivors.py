@@ -33,7 +33,7 @@ from raftkv.state.writing import unfinished
 from raftkv.storage import identity_file
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
 from raftkv.storage.etcd.etcd_dir import refuse_etcd_dir
-from raftkv.storage.log.opening import FIRST_STATE_NAME, watermark_path
+from raftkv.storage.log.opening import watermark_path
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.set_aside import read_facts
 from raftkv.storage.snapshots.files import DISK_RESERVE_BYTES
@@ -167,35 +167,6 @@ def recover_state(
         report = _rebuild_state(best, candidates, staging_dir / state_name, on_step)
     remove_folder(scratch_dir, RECOVERY_COPIES)
     return report
-
-
-def read_revision(directory: Path, staging_dir: Path) -> int:
-    """Return the last revision of a stopped node's data. Unlike `recover_state`, this does not read all the keys.
-
-    If the log is damaged, the result covers only its readable part.
-
-    Args:
-        directory: the node's data directory, which is not changed.
-        staging_dir: an empty directory for the copies. The caller removes it.
-    Raises:
-        StoreUnusable: the state is too damaged to read, or there is no room for the copies.
-        OSError: the disk is full or fails.
-    """
-    scratch_dir = staging_dir / "copies"
-    scratch_dir.mkdir()
-    with ExitStack() as stack:
-        survivor = stack.enter_context(lock_survivor(directory))
-        _check_disk_space([survivor], staging_dir)
-        log = _open_survivor(survivor, scratch_dir / "0", stack).log
-        state_name = survivor.newest_state() if log is None else log.state_name
-        if state_name is None:
-            raise StoreDamaged(directory, "contains no state", RECOVERY_ADVICE)
-        copy = staging_dir / FIRST_STATE_NAME
-        survivor.copy_state(state_name, copy)
-        machine = StateMachine(stack.enter_context(_opened_state(copy, directory / state_name)))
-        if log is not None and log.first_index() - 1 <= machine.applied_index:
-            _apply_missing_entries(log, machine)
-        return machine.revision
 
 
 def _check_disk_space(survivors: Sequence[Survivor], staging_dir: Path) -> None:

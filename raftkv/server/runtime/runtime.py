@@ -69,7 +69,7 @@ from raftkv.server.runtime.peer_events import PeerEvents
 from raftkv.server.runtime.ticker import Ticker
 from raftkv.server.snapshots.sender import SnapshotSender
 from raftkv.server.tasks import Tasks, TurnScheduler
-from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, groups_in_context
+from raftkv.state.commands import groups_in_context
 from raftkv.state.machine import Results, StateMachine
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import StoreUnusable
@@ -426,21 +426,17 @@ class Runtime:
         conf = None
         for apply in applies:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
-                # A conf change's *context* can hold a command that sets or deletes the member's name and URLs.
+                # A conf change's *context* can hold a command, such as one that sets the member's name and URLs.
                 context = conf_change_context(self._raft, apply.entry)
                 if context:
                     # Decode the command in the context, so that it is applied below.
                     apply.groups = groups_in_context(context)
-                if context == JUMP_CONTEXT:
-                    self._log.warning(
-                        "revision_raised",
-                        detail=f"the cluster starts from copies, so its revision jumps by {JUMP_SIZE}. This uses up "
-                        "as much of the --bump-revision with which an earlier backup is restored",
-                        way_out="take a new backup with `raftkv snapshot save`",
-                    )
                 conf = self._raft.apply_conf_change(apply.entry)
+        jump_revision = self._machine.jump_revision
         results = yield from self._storage.apply(applies, conf, self._must_pause_apply)
         if conf is not None:
+            if self._machine.jump_revision != jump_revision:
+                self._log.info("revision_raised", revision=self._machine.jump_revision)
             self._conf_changed(conf, applies)
         self._compaction.applied(applies)
         self._idleness.on_apply(applies)

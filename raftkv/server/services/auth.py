@@ -147,13 +147,15 @@ class AuthService:
         # carry a revision from before that change, and will therefore be invalid.
         user = _copy_user(auth, request.name)
         revision = auth.revision
+        start_id = auth.start_id
         attempt = self._passwords.attempt(context.peer_address, request.name, user.password_hash)
         if not await self._passwords.check(attempt, request.password):
             self._report_failure(request, context, "AUTH_FAILED")
             # If this node's state may be stale, the password may be correct but newer than that state. The client then
             # gets `NoLeader`, and not `AuthFailed`.
             raise AuthFailed if is_current else NoLeader
-        return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
+        token = self._access.tokens.issue(user, revision, start_id)
+        return encode_response(self._node, pb.AuthenticateResponse(token=token))
 
     def _report_failure(self, request: pb.AuthenticateRequest, context: Context, reason: str) -> None:
         # Keep an unknown user name out of the node's log, because it may be a password typed in the wrong place.
@@ -205,11 +207,11 @@ class AuthService:
     async def _read_auth_state(self, context: Context) -> tuple[Caller, AuthState]:
         """Wait until this node has applied all committed entries, then return the caller and the auth state.
 
-        The wait is skipped if there is no leader and the cluster has never had a user, role or quota. A client that has
-        a password logs in before its first read. If that login waited for a leader, it would hold up the client's
+        The wait is skipped if there is no leader and the cluster has never had a user or role. A client that has a
+        password logs in before its first read. If that login waited for a leader, it would hold up the client's
         serializable reads, which must work without a leader.
         """
-        if self._node.leader or self._node.machine.has_had_restrictions:
+        if self._node.leader or self._node.machine.has_had_users:
             await self._node.read_barrier(deadline_of(context))
         return self._access.caller(context), self._node.machine.auth
 

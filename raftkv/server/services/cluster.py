@@ -128,7 +128,7 @@ class ClusterService:
                     raise
                 last_error = error
             except OSError:
-                # The leader could not be reached, so nothing was sent.
+                # The leader could not be reached or has refused this node, so nothing was executed.
                 last_error = RequestTimeout(executed="no")
             if loop.time() + RETRY_S >= retry_deadline:
                 raise last_error

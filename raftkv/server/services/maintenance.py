@@ -165,6 +165,7 @@ class MaintenanceService:
             storageVersion=ETCD_VERSION,
             raftkv_version=__version__,
             progress=self._progress(),
+            unconfirmed_backup=node.last_backup.unconfirmed(),
             # `exposure` warns of unprotected public ports.
             exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),
         )
@@ -248,6 +249,8 @@ class MaintenanceService:
         node = self._node
         caller = self._access.caller(context)
         with self._access.audit("Snapshot", raw, context):
+            if request.linearizable:
+                await node.read_barrier(deadline_of(context))
             async with node.open_backup(portable=_expects_etcd_format(context), compact=request.compact) as backup:
                 # Check again, because the permission may have been revoked since the call began.
                 caller.check_root()
@@ -256,6 +259,9 @@ class MaintenanceService:
                     blob = await backup.read(BLOB_BYTES)
                     digest.update(blob)
                     yield self._blob_response(blob, backup.remaining_bytes)
+        if request.will_confirm:
+            # This comes before the last blob, because the client may confirm as soon as it has that blob.
+            node.last_backup.await_confirmation()
         yield self._blob_response(digest.digest(), remaining_bytes=0)
         if not request.will_confirm:
             await node.last_backup.record()
@@ -266,7 +272,7 @@ class MaintenanceService:
         Sending a snapshot does not prove that it was saved, because the client's disk may be full.
         """
         ConfirmSnapshotRequest.FromString(raw)
-        await self._node.last_backup.record()
+        await self._node.last_backup.confirm()
         response = ConfirmSnapshotResponse()
         response.header.revision = self._node.machine.revision
         fill_header(self._node, response.header)

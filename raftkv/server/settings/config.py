@@ -183,7 +183,7 @@ class NodeConfig:
         "", "Accept a connection from another node only if its certificate has one of these common names."
     )
     peer_cert_exact_cn: bool = _option(
-        False, "Split --peer-cert-allowed-cn only at commas, so that 'etcd peer' is one name, not two."
+        False, "Has no effect. Only commas separate the names in --peer-cert-allowed-cn."
     )
     peer_cert_allowed_hostname: str = _option("", "Like --client-cert-allowed-hostname, for other nodes.")
     peer_crl_file: str = _option("", "Like --client-crl-file, for other nodes.")

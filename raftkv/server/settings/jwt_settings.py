@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.common.durations import parse_seconds
-from raftkv.common.user_text import as_utf8
+from raftkv.common.user_text import as_utf8, read_limited
+from raftkv.rpc.tls import PEM_BYTES_MAX
 from raftkv.server.errors import ConfigError
 
 TOKEN_TTL_S_MAX = 31_536_000  # one year
@@ -100,6 +101,6 @@ def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
 
 def _read_key_file(options: dict[str, str], name: str) -> bytes:
     try:
-        return Path(options[name]).read_bytes()
+        return read_limited(Path(options[name]), PEM_BYTES_MAX)
     except OSError as error:
         raise ConfigError(_SETTING_NAME, f"{name} {options[name]} cannot be read: {error.strerror}") from None

@@ -339,8 +339,8 @@ class WatchHub:
         if not self._watches:
             return
         machine = self._get_machine()
-        # `jump_revision` is the revision after the last REVISION_JUMP command, which skips ahead because the cluster
-        # may have lost writes. After a jump, even a synced watch may have missed changes, namely the lost ones.
+        # `jump_revision` is the last revision to which the cluster has skipped ahead, because it may have lost writes.
+        # After a jump, even a synced watch may have missed changes, namely the lost ones.
         if machine is not self._machine or machine.jump_revision > self.revision:
             self._switch_machine(machine)
             return

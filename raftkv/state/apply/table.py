@@ -2,7 +2,7 @@
 
 Replicas of different versions apply the same log, so neither a released row nor its functions may change a result. A
 version that lacks a kind refuses it, and thereby diverges. Nodes must therefore not propose a new kind until all
-members know it, as `raftkv.server.services.restrictions` ensures for users, roles and quotas.
+members know it, or must refuse the members that do not, as `raftkv.replica.admission.check` does for CLUSTER_START.
 docs/internals/storage.md lists the steps for adding a kind.
 
 Each function parses the payload itself, and raises DecodeError before it changes anything. The executor turns that
@@ -20,10 +20,19 @@ from raftkv._pb.kv_pb2 import CompactionRequest, CompactionResponse, DeleteRange
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
-from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
+from raftkv._pb.state_pb2 import (
+    AuthChange,
+    ClusterStart,
+    LeaseCheckpoints,
+    LeaseExpire,
+    SessionExpire,
+    SessionOpen,
+    SessionOpened,
+)
 from raftkv.state.apply.batch import Batch, Outcome, UnwrappedCommand
 from raftkv.state.commands import JUMP_SIZE, CommandKind
-from raftkv.state.layout.keys import RESTRICTED_FORMAT, ROLLBACK_FORMAT, SWEEP_KEY
+from raftkv.state.layout.keys import RESTRICTED_FORMAT, ROLLBACK_FORMAT, START_ID_KEY, STARTED_FORMAT, SWEEP_KEY
+from raftkv.state.raised_revision import raised_revision
 from raftkv.state.results import RefusalCode
 from raftkv.state.steps import SEEK_COST, STEP_COST, Steps
 from raftkv.state.transactions import txn
@@ -136,24 +145,48 @@ def _set_compact_revision(batch: Batch, revision: int) -> None:
     batch.overlay.hash_input.append(b"compact" + revision.to_bytes(8, "big"))
 
 
-def _jump(batch: Batch, command: UnwrappedCommand) -> Outcome:
-    """Skip revisions and ids, compact the history, end all sessions and restart all leases.
+def _start_cluster(batch: Batch, command: UnwrappedCommand) -> Outcome:
+    """Bind later sessions and logins to a new start id, and skip the revisions that may have been used before."""
+    start = ClusterStart.FromString(command.payload)
+    if not start.id:
+        return RefusalCode.MALFORMED
+    overlay = batch.overlay
+    if start.bump > 0:
+        _skip_to_revision(batch, raised_revision(overlay.revision, start.clock_us, start.bump))
+    overlay.set_internal_entry(START_ID_KEY, start.id.to_bytes(8, "big"))
+    batch.sessions.start_id = batch.auth.start_id = start.id
+    if batch.auth.users:
+        # A node remembers the tokens that it has verified, and a JWT of 0.11.0 or of an operator's own program has no
+        # start id. Only their auth revision ends those tokens, and the lost cluster may have used later ones.
+        batch.auth.skip_revisions(overlay, JUMP_SIZE)
+    batch.state_format.raise_to(STARTED_FORMAT)
+    return None
 
-    A restore makes the same kind of changes to a backup. `raftkv.state.backups.restoring` explains why they are needed.
-    """
+
+def _jump(batch: Batch, command: UnwrappedCommand) -> Outcome:
+    """Skip `JUMP_SIZE` revisions, session ids and auth revisions."""
     if command.payload:
         return RefusalCode.MALFORMED
     overlay = batch.overlay
-    overlay.revision += JUMP_SIZE
-    batch.position.jump_revision = overlay.revision
-    _set_compact_revision(batch, overlay.revision)
-    batch.leases.restart_all(overlay)
+    _skip_to_revision(batch, overlay.revision + JUMP_SIZE)
     batch.sessions.skip_ids(overlay, JUMP_SIZE)
     batch.auth.skip_revisions(overlay, JUMP_SIZE)
     batch.state_format.raise_to(ROLLBACK_FORMAT)
+    return None
+
+
+def _skip_to_revision(batch: Batch, revision: int) -> None:
+    """Raise the revision, compact the history, restart all leases and end all sessions.
+
+    A restore makes the same kind of changes to a backup. `raftkv.state.backups.restoring` explains why they are needed.
+    """
+    overlay = batch.overlay
+    overlay.revision = batch.position.jump_revision = revision
+    _set_compact_revision(batch, revision)
+    batch.leases.restart_all(overlay)
+    batch.sessions.end_all(overlay)
     # No key has changed, and an update of the quotas' usage would visit each skipped revision.
     batch.counted_usage = []
-    return None
 
 
 # --- leases -----------------------------------------------------------------------------------------------------------
@@ -253,7 +286,7 @@ def _count_quotas(batch: Batch, command: UnwrappedCommand) -> Outcome:
 
 def _raise_format_if_restricted(batch: Batch) -> None:
     if batch.auth.users or batch.auth.roles or batch.quotas.prefixes:
-        # The format number tells `has_had_restrictions`, and must be the same on every replica.
+        # The format number is part of the replicated state, so every version must raise it at the same entry.
         batch.state_format.raise_to(RESTRICTED_FORMAT)
 
 
@@ -317,6 +350,14 @@ ROWS: Final[Mapping[int, Row]] = {
     ),
     CommandKind.REVISION_JUMP: Row(
         handler=_jump,
+        permits=_only_root,
+        needs_user=_never,
+        refused_by_corrupt=_never,
+        refused_by_nospace=_never,
+        may_be_in_session=False,
+    ),
+    CommandKind.CLUSTER_START: Row(
+        handler=_start_cluster,
         permits=_only_root,
         needs_user=_never,
         refused_by_corrupt=_never,

@@ -1,11 +1,10 @@
 """Converts the state machine's data from a backup into the initial state of a new cluster.
 
 Everything that the old cluster did after the backup is lost. However, clients and external systems have seen numbers
-from that period: revisions, fencing tokens (create revisions), session ids (which contain log indexes) and terms. These
-numbers must never be reused, so the revision, index and term are each advanced by an amount called the *bump*. The bump
-must be large enough to skip every number that the old cluster used after the backup:
-
-    number in the backup  <=  last number of the old cluster  <  number in the backup + bump
+from that period: revisions, fencing tokens (create revisions), session ids and terms. The conversion must give the same
+result on every node, so it can use neither a clock nor a random number. It advances the index and the term by
+`BUMP_MIN`, and the revision by a *bump* if the operator has chosen one. The new cluster's first leader raises the
+revision and draws a new start id for sessions and logins, with the command CLUSTER_START.
 
 The new cluster starts with the keys of the backup. In detail:
 
@@ -39,7 +38,7 @@ from dataclasses import dataclass
 
 from raftkv.raft.types import ConfChange, Entry, EntryKind
 from raftkv.state.commands import BUMP_MIN as BUMP_MIN
-from raftkv.state.commands import JUMP_CONTEXT, Group, decode_batch_or_empty, groups_in_context
+from raftkv.state.commands import Group, decode_batch_or_empty, groups_in_context, is_start_context
 from raftkv.state.integrity import hashing
 from raftkv.state.layout.keys import (
     AUTH_REVISIONS,
@@ -54,6 +53,7 @@ from raftkv.state.layout.keys import (
     MEMBER_PREFIX,
     SESSION_DATA_END,
     SESSION_DATA_PREFIX,
+    STARTED_FORMAT,
     STATE_KEY,
     SWEEP_KEY,
     StateHeader,
@@ -63,9 +63,9 @@ from raftkv.state.records.sessions import ENTRY_INDEX_MAX
 from raftkv.state.store import KeyValueStore, StateDamaged
 from raftkv.state.writing.compaction import sweep_start
 
-BUMP_MAX = 1_000_000_000_000
-"""The largest amount (*bump*) that a restore may add to the revision, index and term. Bumps add up over restores, and
-eight bumps of this size fit before `BumpOverflow` is raised.
+BUMP_MAX = 4_000_000_000_000_000
+"""The largest amount that a restore may add to the revision. It is enough to pass a revision that has come from a wrong
+clock, and the sum of it and today's time in microseconds is still exact in JSON.
 """
 # The highest revision or term after a restore. Their protobuf fields hold 63 bits.
 _NUMBER_MAX = 1 << 62
@@ -90,8 +90,8 @@ def read_state_header(store: KeyValueStore) -> StateHeader:
 def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
     """Apply entries of a log in one write, as if all of them had been committed.
 
-    Changes of the membership are ignored, because the new cluster has its own members. But a REVISION_JUMP that comes
-    with such a change is applied, because the old cluster's later revisions have continued from that jump.
+    Changes of the membership are ignored, because the new cluster has its own members. But a CLUSTER_START or
+    REVISION_JUMP that comes with such a change is applied, because later entries use its revisions and session ids.
     """
     machine.apply_many([(entry.index, entry.term, _groups_to_replay(entry)) for entry in entries])
 
@@ -100,17 +100,24 @@ def _groups_to_replay(entry: Entry) -> Sequence[Group]:
     if entry.kind is EntryKind.NORMAL:
         return decode_batch_or_empty(entry.data)
     with suppress(ValueError):
-        if ConfChange.decode(entry.data).context == JUMP_CONTEXT:
-            return groups_in_context(JUMP_CONTEXT)
+        if is_start_context(context := ConfChange.decode(entry.data).context):
+            return groups_in_context(context)
     return ()
 
 
-def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
+def restored_revision(revision: int, bump: int) -> int:
+    """Return the revision of restored data before the first leader raises it. Only a bump above the default counts."""
+    # The default bump could carry the revision past the clock, so `raised_revision` decides whether it is added. The
+    # restore counts as one revision, which makes the backup's own revision a compacted one.
+    return revision + (bump if bump > BUMP_MIN else 1)
+
+
+def convert_for_new_cluster(store: KeyValueStore, bump: int = BUMP_MIN) -> StateHeader:
     """Turn the state of a backup into the first state of a new cluster, in one write.
 
     Args:
         store: the content of the backup.
-        bump: the amount to add to the revision, index and term.
+        bump: see `restored_revision`.
     Returns:
         The new header. The new cluster's log begins after this header's applied index.
     Raises:
@@ -118,19 +125,20 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
         BumpOverflow: the numbers are too high. Nothing has changed.
     """
     old = read_state_header(store)
-    index = old.applied_index + bump
-    term = old.applied_term + bump
-    revision = old.revision + bump
+    index = old.applied_index + BUMP_MIN
+    term = old.applied_term + BUMP_MIN
+    revision = restored_revision(old.revision, bump)
     # ENTRY_INDEX_MAX is the highest index that fits into a session id. Leave half of that range for new entries.
     if index > ENTRY_INDEX_MAX // 2 or max(revision, term) > _NUMBER_MAX:
         raise BumpOverflow(
             f"revision {old.revision}, index {old.applied_index} and term {old.applied_term} are too high"
         )
-    hash_input = b"restored" + revision.to_bytes(8, "big")
+    hash_input = b"restored" + bytes((STARTED_FORMAT,)) + revision.to_bytes(8, "big")
     # Replicas compare the rolling hash to detect differing states. The restore counts as one more change.
     rolling_hash = hashing.EntryHash(old.rolling_hash, index, term).take([hash_input])
+    # The format keeps a version that would not raise the revision from running this state.
     new = StateHeader(
-        index, term, revision, compact_revision=revision, rolling_hash=rolling_hash, state_format=old.state_format
+        index, term, revision, compact_revision=revision, rolling_hash=rolling_hash, state_format=STARTED_FORMAT
     )
     # The *sweep* deletes compacted revisions in the background. SWEEP_KEY holds the position at which it continues.
     sweep_position = sweep_start(store.get(SWEEP_KEY), old.compact_revision)
@@ -144,7 +152,7 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
             # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off. Auth tokens
             # from before that revision are refused, so advancing `enabled_at` invalidates the old tokens.
             auth_revision, enabled_at = AUTH_REVISIONS.unpack(encoded_auth_revisions)
-            auth_revision += bump
+            auth_revision += BUMP_MIN
             puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
     except struct.error as error:
         raise StateDamaged(f"is damaged: a lease or the auth revision cannot be decoded ({error})") from error

@@ -46,6 +46,7 @@ _REPLICATED_SETTINGS: Final = (
     keys.MEMBER_PREFIX,
     keys.QUOTA_PREFIX,
     keys.SESSION_OFFSET_KEY,
+    keys.START_ID_KEY,
 )
 """The prefixes of the database keys under `m/` that are equal on all replicas, and so are part of the digest. The other
 keys under `m/` hold a replica's own bookkeeping, or depend on the version of raftkv that wrote them.

@@ -30,6 +30,7 @@ executed only once.
     m/alarm/<id><type>                 an active alarm of a member; the value is 01 if that member's state has diverged
     m/lost/<id><directory name>        writes that a member has reported as lost; no value once the alarm was cleared
     m/session-offset                   what is added to a log index to make a session id; absent if 0
+    m/start-id                         the *start id*: the random number of the last CLUSTER_START; absent if 0
     m/auth/head                        the *auth revision* (the number of changes to the authentication state), and
                                        the auth revision that enabled authentication (or 0)
     m/auth/u<name>, m/auth/r<name>     a user, a role
@@ -57,7 +58,7 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
-from raftkv.state.store import StateFormatUnknown
+from raftkv.state.store import ReadableStore, StateFormatUnknown
 
 # The database keys and key prefixes that the module docstring describes. Each `..._END` is the exclusive end of the
 # keys with the matching prefix.
@@ -79,6 +80,7 @@ ALARM_PREFIX = b"m/alarm/"
 ALARM_END = b"m/alarm0"
 LOST_WRITES_PREFIX = b"m/lost/"
 SESSION_OFFSET_KEY = b"m/session-offset"
+START_ID_KEY = b"m/start-id"
 AUTH_PREFIX = b"m/auth/"
 AUTH_END = b"m/auth0"
 AUTH_REVISIONS_KEY = b"m/auth/head"
@@ -141,6 +143,10 @@ ROLLBACK_FORMAT = 4
 """Replaces STATE_FORMAT or RESTRICTED_FORMAT once a REVISION_JUMP has been applied or a member has reported lost
 writes. The layout is the same.
 """
+STARTED_FORMAT = 5
+"""Replaces the earlier formats once the state has been restored, or has applied a CLUSTER_START. It adds the key
+`m/start-id`.
+"""
 UNFINISHED = 0x80
 """A flag in the format byte of the state's header. It is set while the database holds changes beyond its applied index;
 see `raftkv.state.writing.unfinished`.
@@ -189,14 +195,19 @@ class StateHeader(NamedTuple):
         Raises:
             StateDamaged: `stored` is not a value that this code can read.
         """
-        formats = (STATE_FORMAT, RESTRICTED_FORMAT, ROLLBACK_FORMAT)
+        formats = (STATE_FORMAT, RESTRICTED_FORMAT, ROLLBACK_FORMAT, STARTED_FORMAT)
         if len(stored) != STATE.size or stored[0] & ~UNFINISHED not in formats:
-            supported = f"{STATE_FORMAT}, {RESTRICTED_FORMAT} or {ROLLBACK_FORMAT}"
+            supported = f"{STATE_FORMAT} to {STARTED_FORMAT}"
             raise StateFormatUnknown(
                 f"the state record {STATE_KEY!r} is not in format {supported}: {stored[:16].hex()}"
             )
         state_format, *other_fields = STATE.unpack(stored)
         return cls._make((*other_fields, state_format & ~UNFINISHED))
+
+
+def read_start_id(store: ReadableStore) -> int:
+    """Return the start id, or 0 if the state has never applied a CLUSTER_START."""
+    return int.from_bytes(store.get(START_ID_KEY) or b"", "big")
 
 
 def history_prefix(key: bytes) -> bytes:

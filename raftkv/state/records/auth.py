@@ -23,6 +23,7 @@ from raftkv.state.layout.keys import (
     USER_END,
     USER_PREFIX,
     key_interval,
+    read_start_id,
 )
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
@@ -55,6 +56,8 @@ class AuthState:
         # The auth revision that turned authentication on, or 0 while authentication is off.
         self._enabled_at: int = enabled_at
         self.enabled = bool(enabled_at)
+        self.start_id = read_start_id(store)
+        """The random number to which auth tokens are bound, because another cluster may have the same users."""
         users = [StoredUser.FromString(value) for _, value in store.iterate(USER_PREFIX, USER_END)]
         self.users = {user.name: user for user in users}
         self.users_by_id = {user.id: user for user in users}

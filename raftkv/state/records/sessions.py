@@ -54,6 +54,7 @@ from raftkv.state.layout.keys import (
     SESSION_TTL,
     USER_ID,
     prefix_end,
+    read_start_id,
 )
 from raftkv.state.results import (
     PUT_DONE_BYTES,
@@ -100,7 +101,7 @@ _CACHED_SESSIONS_MAX = 10_000
 """`flush` clears the cache of stored results when it holds more than this many sessions."""
 _ID_COUNTER_BITS = 20
 """The low bits of a session id are a counter, because one log entry can open several sessions. The high bits are that
-entry's index, plus the offset of `Sessions.skip_ids`.
+entry's index, plus the offset of `Sessions.skip_ids`. The whole is XORed with `Sessions.start_id`.
 """
 ENTRY_INDEX_MAX = (1 << 64 - _ID_COUNTER_BITS) - 1
 """The highest index of an entry that fits into a session id."""
@@ -243,6 +244,10 @@ class Sessions:
         # The session of the last event if that event was USED, and otherwise 0.
         self._last_used_session = 0
         self._index_offset = int.from_bytes(store.get(SESSION_OFFSET_KEY) or b"", "big")
+        self.start_id = read_start_id(store)
+        """The random number that is mixed into each session id. Without it, two clusters that use the same log indexes
+        would issue the same ids, and a client of the earlier cluster would get another client's stored answers.
+        """
         # The index of the log entry that contained the latest SESSION_OPEN.
         self._entry_index = 0
         # The number of sessions that the entry with the index `_entry_index` has opened.
@@ -264,7 +269,7 @@ class Sessions:
         # the low bits of a session id.
         if len(self.ttls) >= SESSIONS_MAX or self._opened_in_entry >> _ID_COUNTER_BITS:
             return RefusalCode.TOO_MANY_SESSIONS
-        session = (entry_index + self._index_offset) << _ID_COUNTER_BITS | self._opened_in_entry
+        session = ((entry_index + self._index_offset) << _ID_COUNTER_BITS | self._opened_in_entry) ^ self.start_id
         self._opened_in_entry += 1
         ttl_ms = granted_ttl_ms(request)
         self.ttls[session] = ttl_ms
@@ -278,13 +283,16 @@ class Sessions:
             self._last_used_session = 0
         return SessionOpened(session=session, ttl_ms=ttl_ms)
 
+    def end_all(self, overlay: Overlay) -> None:
+        """Delete all sessions and their answers."""
+        self.expire(overlay, SessionExpire(sessions=sorted(self.ttls)), entry_term=0)
+
     def skip_ids(self, overlay: Overlay, entries: int) -> None:
-        """End all sessions, and skip the session ids that the next `entries` log entries would have produced.
+        """Skip the session ids that the next `entries` log entries would have produced.
 
         Session ids are derived from log indexes. A log that was rolled back to an older copy uses its indexes again,
         while clients still hold the ids from their first use.
         """
-        self.expire(overlay, SessionExpire(sessions=sorted(self.ttls)), entry_term=0)
         self._index_offset += entries
         overlay.set_internal_entry(SESSION_OFFSET_KEY, self._index_offset.to_bytes(8, "big"))
 

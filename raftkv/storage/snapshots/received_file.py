@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
 from raftkv.common.node_files import DATABASE, INCOMING
-from raftkv.common.own_files import entries, private_file_opener, remove_folder
+from raftkv.common.own_files import claim_folder, entries, private_file_opener, remove_folder
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed
@@ -83,6 +83,7 @@ class ReceivedFile:
             if isinstance(error, OSError):
                 raise SnapshotFailed(f"{self._part_path}: {error}") from error
             raise
+        claim_folder(self._data_dir / name)
         try:
             # A directory name without .tmp means a complete state, so rename last.
             build_dir.rename(self._data_dir / name)

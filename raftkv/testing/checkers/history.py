@@ -18,7 +18,7 @@ from typing import Any, Literal, Protocol, get_args
 from raftkv.client.errors import OutcomeUnknown, RaftkvError
 from raftkv.client.results import DeleteResult, Event, KeyValue, PutResult
 from raftkv.common.private_files import owner_only_opener
-from raftkv.common.user_text import read_text
+from raftkv.common.user_text import decode_text
 
 OperationKind = Literal["put", "delete", "get", "hold", "lease", "revoke", "watch", "event"]
 Outcome = Literal["ok", "failed", "unknown"]
@@ -239,7 +239,7 @@ class History:
         for path in paths:
             location = str(path)
             try:
-                for line_number, line in enumerate(read_text(Path(path)).split("\n"), 1):
+                for line_number, line in enumerate(decode_text(Path(path).read_bytes()).split("\n"), 1):
                     location = f"{path}, line {line_number}"
                     if line.strip():
                         history.operations.append(_parse_operation(json.loads(line)))

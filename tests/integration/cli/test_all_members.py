@@ -45,6 +45,34 @@ def test_health_waits_for_the_first_election_of_a_new_cluster(tmp_path):
         assert count_healthy(nodes.client["n1"]) == 1
 
 
+def test_health_fails_until_every_member_has_run(tmp_path):
+    """n2 is added without --learner, so it is meant to vote. The command waits for it once it is started."""
+    with Nodes(tmp_path, 1) as nodes, nodes.running("n1") as client:
+        first = nodes.client["n1"]
+        client.put("key", "value")
+        assert ask_raftkv(first, "member", "add", "n2", "--peer-urls", nodes.peer["n2"], "--timeout", "1m")[0] == 0
+        code, _, error = ask_raftkv(first, "health", "--cluster", "--timeout", "1s")
+        assert code == 1
+        assert "n2 is unhealthy: it has published no client address in 1 s" in error
+        nodes.start("n2", "--join", first)
+        _, out, error = health(first)
+        assert nodes.client["n2"] in out + error
+        until(lambda: count_healthy(first) == 2)
+
+
+@pytest.mark.full
+def test_health_fails_while_a_member_of_the_bootstrap_has_never_run(tmp_path):
+    with Nodes(tmp_path, 3) as nodes:
+        nodes.start("n2")
+        with nodes.running("n1") as client:
+            client.put("key", "value")
+            code, out, _ = ask_raftkv(nodes.client["n1"], "health", "--cluster", "--timeout", "2s", "-o", "json")
+    assert code == 1
+    # As in etcd, a founding member has no name until it has run.
+    assert json.loads(out)[-1]["endpoint"].startswith("member ")
+    assert "has published no client address" in json.loads(out)[-1]["error"]
+
+
 @pytest.mark.full
 def test_a_learner_passes_and_is_named_while_it_has_no_address(tmp_path):
     with Nodes(tmp_path, 1) as nodes, nodes.running("n1") as client:

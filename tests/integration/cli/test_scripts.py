@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import pty
 import resource
 import signal
 import socket
@@ -25,7 +24,7 @@ import pytest
 
 from raftkv import Client
 from raftkv.local import LocalCluster
-from tests.support.commands import RAFTKV, ask_raftkv, environment, run_raftkv
+from tests.support.commands import RAFTKV, ask_raftkv, call_raftkv, environment, run_raftkv
 from tests.support.proxies import AnswerLost
 from tests.support.waiting import until
 
@@ -122,25 +121,61 @@ def test_raw_is_one_value_and_nothing_else(endpoint: str) -> None:
         assert ask_raftkv(endpoint, "get", "a", "--raw", *more)[0] == 2, more
 
 
-def test_a_person_is_asked_before_every_key_is_deleted(endpoint: str, client: Client) -> None:
+@pytest.mark.parametrize("flag", ["--prefix", "--from-key"])
+def test_an_empty_key_deletes_all_keys_only_with_all(endpoint: str, client: Client, flag: str) -> None:
+    """The empty key stands for an unset shell variable. A read of all keys needs no further option."""
     client.put("kept", "1")
-    words = [*RAFTKV, "del", "", "--prefix"]
-    for answer, left in (("n", b"1\n"), ("y", b"0\n")):
-        ours, theirs = pty.openpty()
-        with subprocess.Popen(
-            words, stdin=theirs, stdout=theirs, stderr=theirs, env=raftkv_environment(endpoint), start_new_session=True
-        ) as asking:
-            os.close(theirs)
-            shown = b""
-            while b"[y/N]" not in shown:
-                shown += os.read(ours, 1000)
-            os.write(ours, f"{answer}\n".encode())
-            assert asking.wait(60) == (0 if answer == "y" else 1)
-        os.close(ours)
-        assert run(endpoint, "get", "kept", "--count-only")[1] == left
+    code, _, error = ask_raftkv(endpoint, "del", "", flag)
+    assert code == 2
+    assert "add --all" in error
+    assert "kept" in ask_raftkv(endpoint, "get", "", flag, "--keys-only")[1].split()
+
+    # --all only allows the empty key. It does not widen another key, and it does not replace the flag.
+    assert ask_raftkv(endpoint, "del", "~", flag, "--all") == (0, "0\n", "")
+    assert ask_raftkv(endpoint, "del", "kept", "--all")[0] == 2
+
+    count = client.range("", prefix=True).count
+    assert ask_raftkv(endpoint, "del", "", flag, "--all") == (0, f"{count}\n", "")
+    assert client.get("kept") is None
+
+
+@pytest.mark.parametrize("flag", ["--prefix", "--from-key"])
+def test_a_transaction_deletes_all_keys_only_with_all(endpoint: str, client: Client, flag: str) -> None:
+    txn = ("txn", f"--endpoints={endpoint}", "--timeout=60")
     client.put("kept", "1")
-    # A script, whose stdin is no terminal, is not asked.
-    assert run(endpoint, "del", "", "--prefix") == (0, b"1\n", "")
+    code, _, error = call_raftkv(*txn, stdin=f'\ndel "" {flag}\n'.encode())
+    assert code == 2
+    assert b"add --all" in error
+    assert client.get("kept") is not None
+
+    assert call_raftkv(*txn, stdin=f'\ndel "" {flag} --all\n'.encode())[0] == 0
+    assert client.get("kept") is None
+
+
+@pytest.mark.parametrize("flag", ["--prefix", "--from-key"])
+def test_an_empty_key_grants_all_keys_only_with_all(endpoint: str, client: Client, flag: str) -> None:
+    role = f"reader{flag}"
+    client.auth.add_role(role)
+    code, _, error = ask_raftkv(endpoint, "role", "grant-permission", role, "read", "", flag)
+    assert code == 2
+    assert "add --all" in error
+    assert "<open ended>" not in ask_raftkv(endpoint, "role", "get", role)[1]
+
+    granted = ask_raftkv(endpoint, "role", "grant-permission", role, "read", "", flag, "--all")
+    assert granted == (0, f"Role {role} updated\n", "")
+    assert "<open ended>" in ask_raftkv(endpoint, "role", "get", role)[1]
+
+    # Taking the permission away is harmless, and needs no --all.
+    assert ask_raftkv(endpoint, "role", "revoke-permission", role, "", flag)[0] == 0
+
+
+def test_a_range_from_an_empty_key_is_granted_only_with_all(endpoint: str, client: Client) -> None:
+    client.auth.add_role("up to z")
+    grant = ("role", "grant-permission", "up to z", "read", "", "z")
+    code, _, error = ask_raftkv(endpoint, *grant)
+    assert code == 2
+    assert "add --all" in error
+    assert ask_raftkv(endpoint, *grant, "--all")[0] == 0
 
 
 # ---- backups ----

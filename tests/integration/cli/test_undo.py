@@ -1,4 +1,4 @@
-"""Commands that prevent and undo mistakes: `history`, the conditions of `put`, and the warning of `del`.
+"""Commands that prevent and undo mistakes: `history`, the conditions of `put`, and the refusals of `del`.
 
 They run on three real nodes of raftkv, and of etcd. A command exits with 4 if its condition is false, with 2 for bad
 usage, and with 1 for other failures.
@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from raftkv import Client
+from raftkv import AsyncClient, Client, Delete
 from tests.support.commands import ask_raftkv, call_raftkv
 from tests.support.kinds import KINDS
 
@@ -114,21 +114,33 @@ def test_a_lost_lock_is_not_a_failed_condition(run, client, key):
     assert client.get(key) is None
 
 
-def test_a_range_is_deleted_with_a_warning_unless_it_is_meant(run, client, key):
-    """`del A B` deletes the range between two keys, which a user who means just those two keys does not expect."""
-    for words in ([key + "z"], [key + "z", "--range"], ["--prefix"]):
+def test_a_range_is_deleted_only_if_it_is_meant(run, client, key):
+    """A user who writes `del A B` may mean just those two keys, and not the range between them."""
+    client.put(key, "")
+    code, out, error = run("del", key, key + "z")
+    assert (code, out) == (2, "")
+    assert "add --range" in error
+    assert client.delete(key).deleted == 1
+
+    for words in ([key + "z", "--range"], ["--prefix"]):
         client.put(key + "m", "")
-        code, out, error = run("del", key, *words)
-        assert code == 0
-        assert out == "1\n"
-        if words == [key + "z"]:
-            assert "--range" in error
-        else:
-            assert not error
+        assert run("del", key, *words) == (0, "1\n", "")
 
 
-def test_the_lines_of_a_transaction_ignore_no_option(endpoint, key):
-    """A condition of `put` is refused inside a transaction, and `del` warns of a range there too."""
+def test_the_sdk_deletes_a_range_only_if_its_end_is_named(client, endpoint, key):
+    """A second positional argument is refused, and so cannot be taken for `end` or for `prefix`."""
+    client.put(key + "m", "")
+    for delete in (client.delete, AsyncClient(endpoint).delete, Delete):
+        with pytest.raises(TypeError, match="positional argument"):
+            delete(key, key + "z")
+    assert client.delete(key, end=key + "z").deleted == 1
+
+    client.put(key + "m", "")
+    assert client.txn().then(Delete(key, end=key + "z")).commit().results[0].deleted == 1
+
+
+def test_the_lines_of_a_transaction_ignore_no_option(endpoint, client, key):
+    """A condition of `put` is refused inside a transaction, and `del` needs --range there too."""
 
     def txn(line):
         """Run a transaction of this one request. Return the exit code and the number of warnings."""
@@ -137,5 +149,8 @@ def test_the_lines_of_a_transaction_ignore_no_option(endpoint, key):
 
     assert txn(f"put {key} v --if-absent") == (2, 0)
     assert txn(f"put {key} v --if-revision 0") == (2, 0)
-    assert txn(f"del {key} {key}z") == (0, 1)
+    client.put(key + "m", "")
+    assert txn(f"del {key} {key}z") == (2, 0)
+    assert client.get(key + "m") is not None
     assert txn(f"del {key} {key}z --range") == (0, 0)
+    assert client.get(key + "m") is None

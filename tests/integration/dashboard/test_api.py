@@ -95,7 +95,7 @@ def test_a_flood_of_changes_is_sampled_and_the_list_ends_up_right(url: str, thre
         read_until(stream, lambda listing: listing["count"] == 0)
         client.txn().then(*(Put(f"k{number:03}", "v") for number in range(120))).commit()
         assert read_until(stream, lambda listing: listing["count"] == 120)["sampled"]
-        client.delete("k000", "k110")
+        client.delete("k000", end="k110")
         listing = read_until(stream, lambda listing: listing["count"] == 10)
     assert [row["key"] for row in listing["keys"]] == [f"k{number}" for number in range(110, 120)]
 

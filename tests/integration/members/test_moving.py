@@ -4,8 +4,8 @@
 runs a node during a block and yields a client of it. Nothing listens at `nodes.spare`. `Talk.open` opens a session and
 returns its number, and `check_alike` asserts that all nodes have the same hash.
 
-A cluster that starts from copies of its directories skips `JUMP_SIZE` revisions and sessions, because the originals may
-have used them. A restore skips at least `BUMP_MIN` revisions, which is far more.
+A cluster that starts from copies of its directories skips at least `JUMP_SIZE` revisions and draws new session IDs,
+because the originals may have gone on.
 """
 
 from __future__ import annotations
@@ -104,10 +104,11 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
         async with client.lock("job", ttl=60) as lock:
             assert lock.fence > JUMP_SIZE > token
         talk = Talk(cluster.endpoint(await cluster.wait_leader()))
-        assert await talk.open() > session + JUMP_SIZE
+        # The high bits of a session ID are random for each start, and the same for all sessions of that start.
+        assert await talk.open() >> 32 != session >> 32
         await talk.close()
         await check_alike(cluster)
-        await eventually(lambda: "take a new backup" in cluster.layout.log("n1").read_text(), "the advice in the log")
+        await eventually(lambda: "revision_raised" in cluster.layout.log("n1").read_text(), "the event in the log")
 
 
 def test_a_start_from_copies_raises_the_revision_although_a_learner_is_absent(tmp_path):

@@ -1,8 +1,8 @@
 """One of three real nodes is left out of a restore. Each test does what `raftkv doctor` then advises.
 
 `site` is the nodes n1 to n3, which hold k=old. `site.up` starts nodes, `site.down` kills them (all by default), and
-`site.put` and `site.get` go through the node that they name. `site.restore` replaces a node's data with a backup, which
-raises its revision by 1,000,000,000. `site.wait_healthy` waits until the named nodes are the voters.
+`site.put` and `site.get` go through the node that they name. `site.restore` replaces a node's data with a backup.
+`site.wait_healthy` waits until the named nodes are the voters.
 
 `Operator(endpoints)` runs doctor. `find(name)` waits for a finding and returns it, and `findings` holds all findings of
 the last run. `is_told(text)` asserts that the found remedy has the text, and `run(start)` runs the remedy's command
@@ -127,8 +127,8 @@ def test_without_a_restored_majority_no_node_is_blamed(site, backup):
 
 
 @pytest.mark.full
-def test_a_forgotten_node_with_a_higher_revision_calls_for_a_larger_bump(site, backup):
-    """n3 has the data of an earlier restore. If it just stopped, n1 and n2 would issue its revisions again."""
+def test_a_forgotten_node_with_a_higher_revision_can_simply_be_stopped(site, backup):
+    """n3 has the data of an earlier restore. Once it stops, n1 and n2 go beyond its revisions."""
     restore_and_start(site, backup, *site.names)
     used_revision = site.put("n3", "k", "first attempt")
     later_backup = site.save("n3", "later")
@@ -136,10 +136,10 @@ def test_a_forgotten_node_with_a_higher_revision_calls_for_a_larger_bump(site, b
     restore_and_start(site, later_backup, "n3")
     restore_and_start(site, backup, "n1", "n2")
 
-    remedy = wait_for_advice(Operator(site.endpoints), ["n3"], "Stop n1, n2 first, because they would issue revisions")
+    wait_for_advice(Operator(site.endpoints), ["n3"], "Stop n3, repeat there the `raftkv snapshot restore`")
 
-    # The restore of the later backup has raised n3's revision once more.
-    assert f"--bump-revision that takes them well beyond revision {used_revision + 1_000_000_000}" in remedy
+    site.down("n3")
+    assert site.put("n1", "k", "second attempt") > used_revision
 
 
 @pytest.mark.full
@@ -180,21 +180,25 @@ def test_a_node_that_was_restored_alone_does_not_take_the_others_for_lost(site, 
 
 @pytest.mark.full
 def test_a_late_node_with_a_higher_revision_shows_that_the_cluster_repeats_revisions(site, backup):
-    """n3 has the data of an earlier restore, and starts after n1 and n2 have formed a cluster from the same backup."""
-    restore_and_start(site, backup, *site.names)
-    site.wait_healthy(*site.names)
-    for _ in range(5):
-        used_revision = site.put("n3", "k", "first attempt")
-    site.down()
+    """n1 and n2 have served a restored cluster. Then n2 and n3 return to the data from before that restore."""
+    data = site.directory / "n2"
+    old_data = data.rename(site.directory / "old")
+    data.mkdir()
     restore_and_start(site, backup, "n1", "n2")
-    site.put("n1", "k", "second attempt")
-    site.up("n3")
+    site.put("n1", "k", "restored")
+    site.down()
+    data.rename(site.directory / "restored")
+    old_data.rename(data)
+    site.up("n2", "n3")
+    site.put("n2", "k", "the old cluster again")
+    site.up("n1")
 
-    bump = f"--bump-revision that takes them well beyond revision {used_revision}."
-    remedy = wait_for_advice(Operator(site.endpoints), ["n3"], bump)
+    remedy = wait_for_advice(Operator(site.endpoints), ["n1"], "fencing tokens that n1 has already reached")
 
-    assert "fencing tokens that n3 has already reached" in remedy
-    assert "stop all programs that write, save a backup" in remedy
-    # The cluster does not know n3's client address, so doctor has to ask for it.
-    remedy = wait_for_advice(Operator([site.client["n1"]]), ["n3"], "first add the client address of n3 to --endpoints")
-    assert remedy.startswith("If there was another restore or recovery before this one")
+    assert "stop all programs that write, save a backup from a serving member, and restore all nodes from it." in remedy
+    # Once n1 has another client address than the cluster knows, doctor has to ask for it.
+    site.down("n1")
+    site.client["n1"] = site.spare
+    site.up("n1")
+    remedy = wait_for_advice(Operator([site.client["n2"]]), ["n1"], "first add the client address of n1 to --endpoints")
+    assert remedy.startswith("If the serving members have returned to their data from before a restore or recovery")

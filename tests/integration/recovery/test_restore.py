@@ -1,7 +1,7 @@
 """A cluster of real nodes is lost and begins again with a backup, while its clients keep running.
 
 No revision, fencing token or session that the old cluster gave out may be taken for a new one (invariants L1, L7, W3
-and X3). So a restore raises the revision by `BUMP`, which is 1,000,000,000, and compacts the history.
+and X3). So a restore raises the revision by at least `BUMP`, which is 1,000,000,000, and compacts the history.
 
 `restore(file, layout)` makes the data directories of a cluster, and `content` reads all keys. `Talk` is a raw session
 stream, whose `put` takes a key, a session and a sequence number. `revision_of` asserts that such a put has succeeded.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -108,7 +109,9 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
             except OutcomeUnknown:
                 done = set()
             # The lock is held as in the backup, until its lease runs out. The later holder has lost it.
-            assert (await client.put("x", "1", guards=[Guard(key, token_in_backup)])).revision > saved_at + BUMP
+            first = (await client.put("x", "1", guards=[Guard(key, token_in_backup)])).revision
+            assert first > saved_at + BUMP
+            raised_to = first - 1 - len(done)
             for guard in (later_guard, Guard(key, later_guard.token)):
                 with pytest.raises(LockLost):
                     await client.put("x", "2", guards=[guard])
@@ -120,19 +123,19 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
             # The open watch fails, and so does one that resumes at any revision before the bump.
             with pytest.raises(Compacted):
                 await asyncio.wait_for(anext(watch), 60)
-            for revision in (1, saved_at, saved_at + 1, last, saved_at + BUMP - 1):
+            for revision in (1, saved_at, saved_at + 1, last, raised_to - 1):
                 with pytest.raises(Compacted) as caught:
                     async with client.watch("k/", prefix=True, start_revision=revision) as resumed:
                         await asyncio.wait_for(anext(resumed), 60)
-                assert caught.value.compact_revision == saved_at + BUMP
-            # The sessions of the old cluster are unknown, and a new session gets a higher number.
+                assert caught.value.compact_revision == raised_to
+            # The sessions of the old cluster are unknown, and a new session gets another ID.
             talk = Talk(new.endpoints[1])
             for session in (kept_session, lost_session):
                 for seq in (1, 2, 3):
                     refused = await talk.put("once", session, seq)
                     assert refused.error.reason == "SESSION_EXPIRED"
                     assert refused.error.executed == "no"
-            assert await talk.open() > lost_session
+            assert await talk.open() not in (kept_session, lost_session)
             await talk.close()
             # The next holder gets a higher token than both old ones, which are then refused.
             async with client.lock("job", ttl=10, timeout=60) as again:
@@ -149,7 +152,7 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
 async def test_a_backup_moves_to_another_cluster_and_from_there_on(tmp_path: Path) -> None:
     """A backup of three nodes is restored as one node, at another address and with another cluster token.
 
-    The backup of that node is then restored in the same way. Each restore adds `BUMP` to the revision.
+    The backup of that node is then restored in the same way. Each restore takes the revision from the clock.
     """
     async with AsyncLocalCluster(3) as first, AsyncClient(first.endpoints, timeout=30) as client:
         await client.put("a", "1")
@@ -168,7 +171,7 @@ async def test_a_backup_moves_to_another_cluster_and_from_there_on(tmp_path: Pat
             assert await content(client) == expected
             (member,) = await client.cluster.members()
             assert member.name == "n1"
-            revision += BUMP + 1
-            assert (await client.put("b", str(number))).revision == revision
+            previous, revision = revision, (await client.put("b", str(number))).revision
+            assert max(previous, 10**15) < revision < time.time() * 1e6
             expected = await content(client)
             assert await save(cluster, tmp_path / f"backup-{number}") == revision

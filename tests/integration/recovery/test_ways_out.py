@@ -5,8 +5,7 @@
 waits until the node logs advice with those words. `recover_from` and `follow_recover_advice` rebuild all three nodes
 with `raftkv recover`, and `wait_healthy` waits until all named nodes vote.
 
-A cluster that starts from copies of all its directories skips `JUMP_SIZE` (100,000,000) revisions, and a recovery skips
-`BUMP` (1,000,000,000).
+A cluster that starts from copies of all its directories skips more than `JUMP_SIZE` (100,000,000) revisions.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from pathlib import Path
 import pytest
 
 from raftkv.state.commands import JUMP_SIZE
-from tests.support.backups import BUMP
 from tests.support.commands import RAFTKV
 from tests.support.nodes import wait_replaceable
 from tests.support.operated import OperatedNodes, forget_key, lose_a_write
@@ -42,11 +40,8 @@ def test_a_directory_moves_to_another_disk(site: OperatedNodes) -> None:
     assert site.put("n2", "k", "needs the vote of n2") < JUMP_SIZE
 
 
-def test_copies_that_would_repeat_numbers_are_recovered_from(site: OperatedNodes) -> None:
-    """The cluster begins three times with the same copies: by a plain start, and then by two recoveries.
-
-    Each round must go beyond the revisions of all rounds before, so the second recovery needs a larger bump.
-    """
+def test_the_same_copies_are_started_and_recovered_from_without_repeating_a_revision(site: OperatedNodes) -> None:
+    """The cluster begins three times with the same copies: by a plain start, and then by two recoveries."""
     site.down()
     copies = [shutil.copytree(site.directory / name, site.directory / f"copy-{name}") for name in site.names]
     for name, copy in zip(site.names, copies, strict=True):
@@ -54,12 +49,12 @@ def test_copies_that_would_repeat_numbers_are_recovered_from(site: OperatedNodes
         shutil.copytree(copy, site.directory / name)
     site.up(*site.names)
     last = site.put("n1", "k", "gone with the next round")
-    for options in ((), (f"--bump-revision={2 * BUMP}",)):
-        site.recover_from(copies, *options)
+    for _ in range(2):
+        site.recover_from(copies)
         site.wait_healthy(*site.names)
         assert site.get("n2", "k") == b"old"
         revision = site.put("n1", "k", "gone with the next round")
-        assert revision > last + JUMP_SIZE
+        assert revision > last
         last = revision
 
 
@@ -102,7 +97,7 @@ def test_three_replicas_that_disagree_are_recovered_from_the_correct_one(site: O
 
     until(is_led_by_n1)
     # The range from k to p holds both keys, so the deletion has a different effect on each node.
-    site.run("n1", "del", "k", "p")
+    site.run("n1", "del", "k", "p", "--range")
     site.advice("n1", "replicas_disagree", "run `raftkv recover` on the correct one")
     site.follow_recover_advice("n1")
     site.wait_healthy(*site.names)

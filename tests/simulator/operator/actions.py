@@ -15,7 +15,6 @@ from raftkv.replica.admission import standing
 from raftkv.replica.admission.lineage import Lineage
 from raftkv.sim.history import InvariantViolation, OperationKind, SimOperation
 from raftkv.state.backups.restoring import convert_for_new_cluster, read_state_header, replay
-from raftkv.state.commands import BUMP_MIN
 from raftkv.state.layout.keys import STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
@@ -167,7 +166,7 @@ class Operator:
 
     def _restore(self, node: OperatedNode, backup: MemoryStore) -> None:
         state = backup.copy()
-        convert_for_new_cluster(state, BUMP_MIN)
+        convert_for_new_cluster(state)
         self._put_restored(node, state)
 
     def _put_restored(self, node: OperatedNode, state: MemoryStore) -> None:
@@ -244,7 +243,7 @@ class Operator:
             written = {key for key, lineage in world.acknowledged.items() if lineage == best.lineage}
             if written - keys_of(machine) and best.lineage not in world.forked:
                 raise InvariantViolation("H7", f"recover finds nothing missing, but lacks {written - keys_of(machine)}")
-        convert_for_new_cluster(state, BUMP_MIN)
+        convert_for_new_cluster(state)
         ids = [node.id for node in members]
 
         def put_recovered(node: OperatedNode) -> None:

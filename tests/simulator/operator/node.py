@@ -90,7 +90,7 @@ class OperatedNode(SimNode):
     def start(self) -> None:
         super().start()
         log = self.disk.visible
-        lineage = lineage_at_start(log.lineage, log, self.machine.rolling_hash)
+        lineage = lineage_at_start(log.lineage, log, self.machine.rolling_hash, self.machine.state_format)
         if log.last_index() <= max(self.base, lineage.base):  # a backup's state may have come as a snapshot
             self.lineage = 0
         self.admission_check = AdmissionCheck(
@@ -168,6 +168,9 @@ class OperatedNode(SimNode):
 
     def new_lineage(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + self._random.getrandbits(63), self._scheduler.now
+
+    def new_start(self) -> tuple[int, int]:
+        return self._random.getrandbits(63), 1_800_000_000_000_000 + 1000 * self._scheduler.now
 
     def term_starts(self) -> Sequence[TermStart]:
         return self.disk.visible.term_starts

@@ -175,7 +175,9 @@ class Soak:
 
         await site.restore(self._backup)
         await site.wait_whole()
-        assert await content(revision + backups.BUMP) == expected, f"the restored keys are not those of {revision}"
+        [raised_to] = {each.compact_revision for each in await insist("the hashes", root.maintenance.hash_kv)}
+        assert raised_to > self._revision, f"the revision was raised to {raised_to}, after {self._revision}"
+        assert await content(raised_to) == expected, f"the restored keys are not those of {revision}"
         await _expect(Compacted, "a read of a lost revision", lambda: root.range("none", revision=self._revision))
         await _expect(LockLost, "a write under a lost lock", lambda: client.put(f"{PREFIX}x", "", guards=[guard]))
         lock.abandon()

@@ -17,7 +17,7 @@ from raftkv.server.recovery import restore as restoring
 from raftkv.server.snapshots import writing_worker
 from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.commands import CommandKind
-from raftkv.state.layout.keys import LIVE_KEY_PREFIX, STATE_KEY
+from raftkv.state.layout.keys import LIVE_KEY_PREFIX, RESTRICTED_FORMAT, STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.storage import set_aside as aside
 from raftkv.storage.data_dir import COPY_NAME, remove_node
@@ -292,7 +292,7 @@ def migrating(node: StorageDriver, scratch: Path) -> Action:
         quota = QuotaSetRequest(prefix=b"k", max_keys=100)
         node.append((entry(4, 1, (CommandKind.QUOTA_SET, quota)),), commit_all=True)
         node.apply()
-        assert node.storage.machine.has_had_restrictions
+        assert node.storage.machine.state_format == RESTRICTED_FORMAT
         node.compact()
 
     return act

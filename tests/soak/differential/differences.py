@@ -259,6 +259,12 @@ def _changed_to_empty_password(x: Exchange) -> Any:
     return SAME
 
 
+def _login_with_empty_password(x: Exchange) -> Any:
+    if x.method == "Authenticate" and not x.request.password:
+        x.request.password = "nobody has this one"
+    return SAME
+
+
 def _root_role(x: Exchange) -> Any:
     if x.succeeded("RoleGet") and x.request.role == "root":
         del x.theirs.perm[:]
@@ -292,6 +298,7 @@ DIFFERENCES = (
     Difference(AUTH, "May keep the old permission", _permission_replaced),
     Difference(AUTH, "Ignores the rest of a password after 72 bytes", _long_password),
     Difference(AUTH, "Accepts the empty password after a change to it", _changed_to_empty_password),
+    Difference(AUTH, "Accepts the empty password of a user who was added with it", _login_with_empty_password),
     Difference(AUTH, "Lists only the permissions granted to the `root` role", _root_role),
     Difference(AUTH, "a user who has no password", _without_password),
     Difference(AUTH, "Keeps a watch after revocation", None),

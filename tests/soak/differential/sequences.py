@@ -145,7 +145,7 @@ class Requests(Ops):
         method, fields = self.pick((
             grant, grant, grant, revoke, revoke,
             ("RoleAdd", {"name": role}), ("RoleGet", {"role": role}), ("RoleDelete", {"role": role}), ("RoleList", {}),
-            ("UserAdd", {"name": user, "password": password, "options": options}), ("UserGet", {"name": user}),
+            ("UserAdd", {"name": user, "password": new_password, "options": options}), ("UserGet", {"name": user}),
             ("UserChangePassword", {"name": user, "password": new_password}), ("UserDelete", {"name": user}),
             ("UserGrantRole", {"user": user, "role": role}), ("UserRevokeRole", {"name": user, "role": role}),
             ("UserList", {}), ("AuthEnable", {}), (self.pick(("AuthEnable", "AuthDisable")), {}),
@@ -157,7 +157,7 @@ class Requests(Ops):
         if not pair.auth_enabled and self.chance(80):
             return
         password = pair.passwords.get(user, "") if self.chance(90) else "wrong"
-        if pair.auth_enabled and password != pair.passwords.get(user):
+        if pair.auth_enabled and (not password or password != pair.passwords.get(user)):
             if pair.failed_logins == FAILED_LOGINS_MAX:
                 return
             pair.failed_logins += 1

@@ -126,10 +126,10 @@ class SearchedNode:
         self.writes: list[Write] = []
         self.unapplied: Entries = ()
         self.raft = Raft(self.id, setup.config, disk, len(self.state), Dice(self.process), self.directory)  # type: ignore[arg-type]
-        self.raft.cloned_election_context = b""
+        self.raft.start_context = bytes
         self.admission_check: AdmissionCheck | None = None
         if setup.has_admission_checks:
-            lineage = lineage_at_start(disk.lineage, disk, state_hash=0)
+            lineage = lineage_at_start(disk.lineage, disk, state_hash=0, state_format=2)
             self.admission_check = AdmissionCheck(
                 self.raft,
                 lineage,
@@ -420,6 +420,9 @@ class SearchedNode:
 
     def new_lineage(self) -> tuple[int, int]:
         return 100 + self.directory.id, 0
+
+    def new_start(self) -> tuple[int, int]:
+        return self.directory.id, 0
 
     def term_starts(self) -> Sequence[TermStart]:
         return self.disk.term_starts

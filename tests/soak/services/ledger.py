@@ -12,7 +12,7 @@ from typing import Any
 from raftkv import LockState
 from raftkv._pb.kv_pb2 import CompactionRequest, Compare, DeleteRangeRequest, RangeRequest, TxnRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest
-from raftkv._pb.state_pb2 import LeaseExpire
+from raftkv._pb.state_pb2 import ClusterStart, LeaseExpire
 from raftkv.raft.types import ConfState, Entry
 from raftkv.replica.effects import Apply
 from raftkv.state.commands import CommandKind, decode_as_user, decode_session_call
@@ -137,6 +137,11 @@ class Ledger:
             self._counts["entries that only count keys"] += 1
             return
         if kind in (CommandKind.MEMBER_ATTR, CommandKind.MEMBER_GONE):
+            return
+        if kind == CommandKind.CLUSTER_START:
+            start = ClusterStart.FromString(payload)
+            assert (model.start_id, start.bump) == (0, 0), "the cluster has started anew, but nothing was restored"
+            model.start_id = start.id
             return
         call = None
         if kind == CommandKind.SESSION_CALL:

@@ -172,21 +172,43 @@ def test_resume_names_only_paused_nodes(target: str, n2_state: str | None, text:
 
 
 @pytest.mark.parametrize(
-    ("words", "options"),
+    ("words", "lost_word"),
     [
+        ("lock x ./missing --output json", "--output"),
         ("lock x df -h /", "-h"),
         ("lock x echo -w hi", "-w"),
-        ("lock --ttl 5 x ./missing j.sh --timeout 30 --ttl=60 file", "--timeout, --ttl"),
+        ("lock -ojson x ls -l", "-l"),
+        ("lock --ttl 5 x ./missing j.sh --timeout=30 --ttl=60 file", "--timeout"),
+        ("lock x ./missing --ttl 5 -- file", "--ttl"),
+        ("lock x ./missing checkout -- file", "--"),
         ("cron x @daily df -h", "-h"),
+        ("cron x @daily --no-skip-after-change df -h", "-h"),
         ("watch k sh j.sh -h", "-h"),
-        ("lock x --ttl 5 --wait 1 -h", ""),
-        ("lock x --ttl 5 -- ./missing -h", ""),
-        ("watch a b --rev 3 -h", ""),
     ],
 )
-def test_an_option_after_a_command_without_dashes_is_named(words: str, options: str) -> None:
-    """Without `--`, raftkv takes options of the user's command for its own. `options` has those that it warns of."""
-    assert re.findall("Warning: raftkv reads (.*) itself", run(*words.split()).stderr) == [options] * bool(options)
+def test_an_option_after_a_command_without_dashes_is_refused(words: str, lost_word: str) -> None:
+    """Without `--`, raftkv would take an option of the user's command for its own."""
+    done = run(*words.split())
+    assert done.returncode == 2
+    assert f"Error: {lost_word} would not reach COMMAND" in done.stderr
+    assert "-- COMMAND …" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("lock x --ttl 5 --wait 1 --help", 0, "Usage:"),
+        ("watch a b --rev 3 --help", 0, "Usage:"),
+        ("lock x --ttl 5 -- ./missing -h --output json -- file", 127, "./missing: command not found"),
+        ("lock x --ttl 5 ./missing file", 127, "./missing: command not found"),
+        ("lock -- -x ./missing -h", 127, "./missing: command not found"),
+        ("lock x --tll 5 --wait 1 -- ./missing", 2, "No such option"),
+    ],
+)
+def test_options_in_their_place_are_not_taken_for_those_of_a_command(words: str, code: int, text: str) -> None:
+    done = run(*words.split())
+    assert done.returncode == code
+    assert text in done.stdout + done.stderr
 
 
 @pytest.mark.slow

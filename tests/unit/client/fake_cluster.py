@@ -95,6 +95,7 @@ class FakeNode:
             },
             "Maintenance": {
                 "Status": (maintenance_pb2.StatusRequest, self._status),
+                "Alarm": (maintenance_pb2.AlarmRequest, lambda request: maintenance_pb2.AlarmResponse()),
                 "MoveLeader": (maintenance_pb2.MoveLeaderRequest, self.cluster.move_leader),
             },
             "Cluster": {"MemberList": (cluster_pb2.MemberListRequest, self.cluster.member_list)},

@@ -191,7 +191,8 @@ async def test_probes_of_watches_do_not_keep_a_write_at_a_frozen_node(proxy):
         await open_quiet_watches(proxy.client, stack)
         await proxy.client.put("key", "before")
         proxy.freeze(noticed_after_s=2.5)
-        assert await proxy.client.put("key", "after", timeout=8)
+        # Depending on the seed, the write takes 2.5 to 9.1 s. If the probes went on, it would stay for over a minute.
+        assert await proxy.client.put("key", "after", timeout=15)
 
 
 async def test_a_watch_leaves_a_frozen_node_although_a_write_stays_late(proxy):

@@ -11,9 +11,10 @@ import hashlib
 import itertools
 import socket
 
+import grpc
 import pytest
 
-from raftkv.client import SnapshotDamaged, Unavailable
+from raftkv.client import RaftkvError, SnapshotDamaged, Unavailable
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.store import MemoryStore
 from tests.unit.storage.backups import sealed, write_backup
@@ -77,3 +78,33 @@ async def test_an_unusable_one_from_an_older_node_is_refused(fake_cluster, make_
     with pytest.raises(SnapshotDamaged, match=fault):
         await make_client().maintenance.save_snapshot(tmp_path / "snap")
     assert list(tmp_path.iterdir()) == [file]
+
+
+async def test_the_next_node_is_tried_if_one_has_no_quorum(fake_cluster, make_client, tmp_path):
+    """The first two nodes that the client asks have no leader, whichever they are."""
+    fake_cluster.snapshot = [WHOLE]
+    refusals = ["etcdserver: no leader"] * 2
+
+    async def refuse(name, request, context):
+        if name == "Alarm" and refusals:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, refusals.pop())
+
+    for node in fake_cluster.nodes:
+        node.script = refuse
+    await make_client().maintenance.save_snapshot(tmp_path / "snap")
+    assert (tmp_path / "snap").read_bytes() == WHOLE
+    assert [node.calls.count("Alarm") for node in fake_cluster.nodes] == [1, 1, 1]
+    assert sorted(node.calls.count("Snapshot") for node in fake_cluster.nodes) == [0, 0, 1]
+
+
+async def test_no_other_node_is_tried_once_a_byte_has_arrived(fake_cluster, make_client):
+    def break_off():
+        yield BODY
+        raise ConnectionError("the node has failed")
+
+    fake_cluster.snapshot = break_off()
+    chunks = make_client().maintenance.snapshot()
+    assert await anext(chunks) == BODY
+    with pytest.raises(RaftkvError):
+        await anext(chunks)
+    assert sum(node.calls.count("Snapshot") for node in fake_cluster.nodes) == 1

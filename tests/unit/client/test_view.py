@@ -318,3 +318,16 @@ def test_once_only_a_proxy_is_left_the_cluster_counts_as_etcd():
     view.on_connected(first, 0.0)
     view.on_header(first, ResponseHeader(member_id=2, raft_term=2, leader=1))
     assert view.is_raftkv
+
+
+def test_the_leader_of_a_restored_cluster_is_adopted_although_its_term_is_lower():
+    """A second restore of one backup begins with the same term as the first, but its revision leaps ahead."""
+    view, nodes = make()
+    view.on_session_message(nodes[0])
+    view.on_header(nodes[0], ResponseHeader(member_id=1, raft_term=9, leader=1, revision=5000))
+    # A higher revision alone does not make an earlier term current.
+    view.on_header(nodes[1], ResponseHeader(member_id=2, raft_term=8, leader=2, revision=6000))
+    assert view.leader() is nodes[0]
+    view.on_header(nodes[1], ResponseHeader(member_id=2, raft_term=2, leader=2, revision=18 * 10**14))
+    assert view.leader() is nodes[1]
+    assert view.highest_revision == 18 * 10**14

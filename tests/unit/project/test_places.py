@@ -143,6 +143,11 @@ def test_names_ports_and_labels_of_the_manifests_agree(settings_of: Any) -> None
         manifests["NetworkPolicy/raftkv"]["spec"]["podSelector"]["matchLabels"],
     ]
     assert selectors == [LABELS] * 5
+    # A rule without `from` would admit every namespace. A `podSelector` alone selects pods of the policy's namespace.
+    assert manifests["NetworkPolicy/raftkv"]["spec"]["ingress"] == [
+        {"from": [{"podSelector": {}}], "ports": [{"port": "client"}]},
+        {"from": [{"podSelector": {"matchLabels": LABELS}}], "ports": [{"port": "peer"}]},
+    ]
 
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     config = settings_of(places.pod(0))

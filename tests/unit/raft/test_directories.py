@@ -429,7 +429,7 @@ class TestClonedElection:
         cluster = recorded()
         for node in cluster:
             node.put_back(node.copy_disk())
-            node.raft.cloned_election_context = b"jump"
+            node.raft.start_context = lambda: b"jump"
         raft = cluster.wait_leader().raft
         assert not raft.accepts_proposals()
         with pytest.raises(ConfChangePending):

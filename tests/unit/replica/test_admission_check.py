@@ -63,7 +63,6 @@ from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Greetin
 from raftkv.replica.admission.lineage import LEGACY, Lineage, lineage_at_start
 from raftkv.replica.corruption_view import RaftView
 from raftkv.sim.disk import SimLog
-from raftkv.state.commands import JUMP_CONTEXT
 from raftkv.state.store import StateDamaged
 from tests.unit.raft.harness import recorded
 from tests.unit.replica.admission_checks import (
@@ -202,20 +201,26 @@ def test_only_a_peer_that_knows_more_can_say_that_a_node_was_removed() -> None:
 
 
 def test_the_history_at_a_start() -> None:
-    """`lineage_at_start(saved, log, state_hash)` derives a starting node's lineage from what is on its disk."""
+    """`lineage_at_start(saved, log, state_hash, state_format)` derives a starting node's lineage from its disk."""
     restored = log_at(10, FORMING)
     ran = log_at(10, FORMING)
     ran.append(None, [Entry(11, 1, EntryKind.NORMAL, b"")])
     bound = Lineage(7, 100, origin=43, base=10)
     # With an empty log the node is unbound, whatever it has saved.
-    assert lineage_at_start(OURS.encode(), SimLog(FORMING), 0) == Lineage()
+    assert lineage_at_start(OURS.encode(), SimLog(FORMING), 0, 2) == Lineage()
     # So is a restored node with no entry yet. Its origin is its state's hash with the lowest bit set.
-    assert lineage_at_start(b"", restored, 42) == Lineage(origin=43, base=10)
-    assert lineage_at_start(bound.encode(), restored, 42) == Lineage(origin=43, base=10)
+    assert lineage_at_start(b"", restored, 42, 2) == Lineage(origin=43, base=10)
+    assert lineage_at_start(bound.encode(), restored, 42, 2) == Lineage(origin=43, base=10)
     # Once the log has an entry, the saved lineage counts. If none was saved, an older version has written the log.
-    assert lineage_at_start(bound.encode(), ran, 0) == bound
-    assert lineage_at_start(b"", ran, 0) == LEGACY
-    assert lineage_at_start(b"", log_at(10, FORMED), 0) == LEGACY
+    assert lineage_at_start(bound.encode(), ran, 0, 2) == bound
+    assert lineage_at_start(b"", ran, 0, 2) == LEGACY
+    assert lineage_at_start(b"", log_at(10, FORMED), 0, 2) == LEGACY
+    # A state in format 5 was restored by a version that leaves it to the first leader to raise the revision.
+    assert lineage_at_start(b"", restored, 42, 5) == Lineage(origin=43, base=10, level=5)
+    # 0.11.0 stores a lineage without its last 8 bytes, which hold the level.
+    strict = replace(bound, level=5)
+    assert lineage_at_start(strict.encode(), ran, 0, 2) == strict
+    assert lineage_at_start(strict.encode()[:-8], ran, 0, 2) == bound
 
 
 def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() -> None:
@@ -284,7 +289,7 @@ def test_a_founder_that_was_set_back_to_before_the_forming_does_not_form_again()
 
 def test_a_saved_history_that_is_too_short_is_damage() -> None:
     with pytest.raises(StateDamaged, match="history"):
-        lineage_at_start(OURS.encode()[:-1], log_at(0, FORMED), state_hash=0)
+        lineage_at_start(OURS.encode()[:-9], log_at(0, FORMED), state_hash=0, state_format=2)
 
 
 def follow(check: AdmissionCheck, raft: Raft, leader: int = 2) -> None:
@@ -539,11 +544,6 @@ def test_what_a_node_knows_of_its_peers() -> None:
     # A rival is refused, but counts as started.
     check.admit(4, hello(40, OTHER, yours=Promise()))
     assert [check.has_started(member) for member in (2, 4, 5)] == [True, True, False]
-
-
-def test_the_revision_jumps_after_a_cloned_election_even_if_no_peer_has_greeted() -> None:
-    _, raft, _ = node()
-    assert raft.cloned_election_context == JUMP_CONTEXT
 
 
 def unbound_hello(directory: int = 21, origin: int = 0) -> Greeting:
@@ -808,6 +808,18 @@ def test_peers_are_greeted_once_more_when_the_cluster_is_formed() -> None:
     check.update()
     check.update()
     assert host.calls.count("greet_again") == 1
+
+
+def test_only_a_forwarded_request_may_report_less_than_its_node_has_acknowledged() -> None:
+    """Node 2 is on record with index 5, and reports index 4: it was rolled back, or the greeting was overtaken."""
+    check, _, _ = node()
+    earlier = hello(last=4)
+    assert check.check_forwarded(2, earlier) is None
+    assert "had reached" in check.admit(2, earlier).reason
+    assert "had reached" in check.check_call(2, earlier, is_snapshot=True).reason
+    # The other checks apply to a forwarded request too.
+    assert "cluster ID mismatch" in check.check_forwarded(2, hello(cluster_id=6)).reason
+    assert "is no member" in check.check_forwarded(9, hello(90)).reason
 
 
 def test_the_comparison_of_replicas_sees_rafts_term_and_members() -> None:

@@ -103,6 +103,8 @@ class Model:
     """The index of the current log entry."""
     opened: int = 0
     """The number of sessions that the current log entry has opened."""
+    start_id: int = 0
+    """The random number of the last CLUSTER_START, which goes into each session id."""
     term: int = 7
 
     def __post_init__(self) -> None:
@@ -194,7 +196,7 @@ class Model:
         return Done(self.revision)
 
     def session_open(self) -> SessionOpened:
-        session = (self.entry << 20) + self.opened
+        session = ((self.entry << 20) + self.opened) ^ self.start_id
         self.opened += 1
         self.sessions[session] = Session()
         return SessionOpened(session=session, ttl_ms=3_600_000)

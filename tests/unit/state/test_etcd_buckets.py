@@ -177,7 +177,7 @@ def test_users_keep_their_rights_and_new_users_get_new_ids():
     # The notes name the alarm and the user with the invalid password hash.
     assert "CORRUPT" in found.notes[0]
     assert "'broken'" in found.notes[1]
-    assert driver.machine.has_had_restrictions
+    assert driver.machine.has_had_users
     # With authentication off, a third user is added, whose id must differ from the two imported ones.
     driver, _ = imported({**buckets, b"auth": []})
     driver.call(AuthChange(user_add=StoredUser(name="new")))

@@ -19,7 +19,15 @@ from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest,
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
-from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, MemberAttributes, SessionExpire, SessionOpen
+from raftkv._pb.state_pb2 import (
+    AuthChange,
+    ClusterStart,
+    LeaseCheckpoints,
+    LeaseExpire,
+    MemberAttributes,
+    SessionExpire,
+    SessionOpen,
+)
 from raftkv.state.apply.table import ROWS
 from raftkv.state.commands import CommandKind, Group, encode_as_user, encode_session_call
 from raftkv.state.machine import StateMachine
@@ -75,6 +83,7 @@ ORDINARY = {
     CommandKind.COMPACT: CompactionRequest(revision=2).SerializeToString(),
     CommandKind.ALARM: AlarmRequest(action=AlarmRequest.DEACTIVATE, all_types=True).SerializeToString(),
     CommandKind.REVISION_JUMP: b"",
+    CommandKind.CLUSTER_START: ClusterStart(id=1 << 63 | 5, clock_us=18 * 10**14, bump=10**9).SerializeToString(),
     CommandKind.LEASE_GRANT: LeaseGrantRequest(ID=8, TTL=60).SerializeToString(),
     CommandKind.LEASE_REVOKE: LeaseRevokeRequest(ID=LEASE).SerializeToString(),
     CommandKind.LEASE_EXPIRE: LeaseExpire(proposer_term=TERM, ids=[LEASE]).SerializeToString(),

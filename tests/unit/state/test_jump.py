@@ -1,4 +1,4 @@
-"""A cluster that starts from copies of data directories skips every number that the originals may have given out.
+"""A cluster that starts from file copies with a voter of 0.11.0 skips every number that the originals may have used.
 
 For that purpose it applies a *jump*, a command that travels in the context of a membership change. The jump adds
 `JUMP_SIZE` to the revision, and also advances the session ids and the auth revision.
@@ -18,12 +18,13 @@ from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseRemaining, SessionOpen, StoredUser
 from raftkv.raft.types import ConfChange, Entry, EntryKind
-from raftkv.state.backups.restoring import BUMP_MIN, convert_for_new_cluster, replay
+from raftkv.state.backups.restoring import convert_for_new_cluster, replay
 from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, groups_in_context
 from raftkv.state.machine import StateMachine
 from raftkv.state.records.auth import IDENTITY
 from raftkv.state.records.leases import LeaseChange
 from tests.unit.state.driver import Driver
+from tests.unit.state.starts import start
 
 
 @pytest.fixture
@@ -65,7 +66,8 @@ def test_leases_get_their_whole_time_and_the_leader_is_told(kv: Driver) -> None:
     assert kv.machine.take_lease_events() == [(LeaseChange.GRANTED, 1)]
 
 
-def test_logins_end_and_neither_authentication_nor_an_alarm_refuses_the_jump(kv: Driver) -> None:
+@pytest.mark.parametrize("skip", [jump, start])
+def test_logins_end_and_neither_authentication_nor_an_alarm_refuses_the_jump(kv: Driver, skip) -> None:
     """An identity is a user's id and the auth revision at login. A login from the original's future becomes invalid."""
     kv.apply(
         AuthChange(user_add=StoredUser(name="root")),
@@ -75,7 +77,7 @@ def test_logins_end_and_neither_authentication_nor_an_alarm_refuses_the_jump(kv:
     )
     root = kv.machine.auth.users["root"].id
     later = kv.machine.auth.revision + 5
-    jump(kv)
+    skip(kv)
     for auth in (kv.machine.auth, StateMachine(kv.store).auth):
         assert auth.rights_of(IDENTITY.pack(root, later)) is None
         assert auth.rights_of(IDENTITY.pack(root, auth.revision)) is not None
@@ -98,6 +100,9 @@ def test_a_default_restore_from_before_nine_jumps_repeats_no_number(kv: Driver) 
     backup = kv.store.copy()
     for _ in range(9):
         jump(kv)
-    convert_for_new_cluster(backup, BUMP_MIN)
-    for old, new in zip(numbers(kv), numbers(Driver(backup)), strict=True):
+    convert_for_new_cluster(backup)
+    restored = Driver(backup)
+    # The first leader's clock is stuck in 1970, so only the bump counts.
+    start(restored, clock_us=0)
+    for old, new in zip(numbers(kv), numbers(restored), strict=True):
         assert new > old

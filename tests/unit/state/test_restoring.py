@@ -1,7 +1,8 @@
 """Turning a backup into a new cluster: no number that the old cluster used after the backup is ever used again.
 
-`convert_for_new_cluster` adds a *bump* of at least `BUMP_MIN` (a billion) to the revision, the log index and the term,
-and compacts all history. The *sweep* later deletes that history from the store.
+`convert_for_new_cluster` adds a *bump* of at least `BUMP_MIN` (a billion) to the log index and the term, and compacts
+all history. The *sweep* later deletes that history from the store. The first leader then raises the revision. Its clock
+is stuck in 1970 here, so it adds `BUMP_MIN`.
 
 A `Driver` applies each request as one log entry to a real state machine in memory, and returns the response or a
 `Refusal`. Its `values()` reads all keys into a dict. Labels such as L1 name invariants in docs/internals/invariants.md.
@@ -19,6 +20,7 @@ from raftkv._pb.kv_pb2 import Compare, Guard, PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.state_pb2 import (
+    ClusterStart,
     LeaseCheckpoints,
     LeaseRemaining,
     MemberAttributes,
@@ -33,6 +35,7 @@ from raftkv.state.backups.restoring import (
     read_state_header,
     summarize,
 )
+from raftkv.state.commands import CommandKind, Group
 from raftkv.state.layout.keys import (
     CONF_KEY,
     MEMBER_END,
@@ -58,6 +61,8 @@ def restored(kv: Driver, bump: int = BUMP_MIN) -> Driver:
     convert_for_new_cluster(store, bump)
     new = Driver(store)
     new.term = new.machine.applied_term + 1
+    start = ClusterStart(id=1 << 63 | new.term, bump=BUMP_MIN).SerializeToString()
+    new.machine.apply(new.machine.applied_index + 1, new.term, [Group(0, 0, ((0, CommandKind.CLUSTER_START, start),))])
     return new
 
 
@@ -92,9 +97,9 @@ def test_keys_are_as_they_were_and_the_numbers_jump() -> None:
     before = read_state_header(old.store)
     after = read_state_header(new.store)
     for field in ("revision", "applied_index", "applied_term"):
-        assert getattr(after, field) == getattr(before, field) + BUMP_MIN, field
+        assert getattr(after, field) == getattr(before, field) + BUMP_MIN + 1, field
     put = new.put(b"a", b"3", prev_kv=True)
-    assert put.header.revision == before.revision + BUMP_MIN + 1
+    assert put.header.revision == before.revision + BUMP_MIN + 2
     assert put.prev_kv.value == b"2"
     assert put.prev_kv.version == 2
 
@@ -236,7 +241,7 @@ def test_a_restored_cluster_can_be_backed_up_and_restored() -> None:
     once = restored(old)
     opened(once)
     again = restored(once, BUMP_MAX)
-    assert again.machine.revision == token + BUMP_MIN + BUMP_MAX
+    assert again.machine.revision == token + 1 + BUMP_MIN + BUMP_MAX + BUMP_MIN
     assert again.range(b"lock").kvs[0].create_revision == token
 
 

@@ -165,7 +165,7 @@ def test_a_restored_state_has_the_users_but_not_their_logins(kv: Driver) -> None
     # A restore converts the state, and raises its revision by at least `BUMP_MIN`.
     convert_for_new_cluster(kv.store, BUMP_MIN)
     kv = Driver(kv.store)
-    assert kv.machine.has_had_restrictions
+    assert kv.machine.has_had_users
     assert kv.machine.auth.rights_of(old) is None
     assert code(kv.call(AsUser(log_in(kv, "a"), PutRequest(key=b"a/1")))) is None
 

@@ -24,6 +24,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.common.own_files import claim_folder
 from raftkv.storage import state_store
 from raftkv.storage.data_dir import next_state_name, remove_leftovers
 from raftkv.storage.errors import (
@@ -416,9 +417,18 @@ def test_leftovers_of_other_states_are_removed(tmp_path: Path) -> None:
     for name in ("state-1", "state-2", "state-7.tmp", "log", "incoming", "snapshots", "state-x"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "000003.log").write_text("")
-    assert next_state_name(tmp_path) == "state-8"
+    claim_folder(tmp_path / "state-1")
+    # The number follows that of the node's own state, and passes over the names that are taken.
+    assert next_state_name(tmp_path) == "state-3"
     assert remove_leftovers(tmp_path, "state-2") == ["state-1", "state-7.tmp"]
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["incoming", "log", "snapshots", "state-2", "state-x"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        "incoming",
+        "log",
+        "owns-state-2",
+        "snapshots",
+        "state-2",
+        "state-x",
+    ]
 
 
 def test_the_hand_made_log_files_are_leveldbs(tmp_path: Path) -> None:

@@ -103,12 +103,64 @@ def test_a_directory_whose_files_are_all_damaged_is_still_a_nodes(tmp_path):
 def test_a_start_removes_leftovers_among_the_users_files(tmp_path):
     planted = Planted(tmp_path, *IN_DATA_DIR)
     start(tmp_path)
-    leftovers = leave(tmp_path, *SCRATCH, "state-2024/CURRENT", "state-4/000007.ldb", "uncut-state/CURRENT", "damaged2")
+    states = ("state-2024/CURRENT", "owns-state-2024", "state-4/000007.ldb", "owns-state-4", "owns-state-6")
+    leftovers = leave(tmp_path, *SCRATCH, *states, "uncut-state/CURRENT", "damaged2")
     start(tmp_path)
     planted.assert_intact()
     # The name damaged2 only resembles the name of a node's file.
     assert [path.name for path in leftovers if path.exists()] == ["damaged2"]
     assert not any((tmp_path / name).exists() for name in ("state-4", "state-5.tmp", "state-000.tmp/copies"))
+
+
+@pytest.mark.parametrize("name", ["state-20270105", "state-2"])
+@pytest.mark.parametrize("has_claims", [True, False], ids=["made by this release", "made by 0.11.0"])
+def test_an_operators_copy_of_the_state_outlasts_every_cleanup(tmp_path, name, has_claims):
+    start(tmp_path)
+    copy = shutil.copytree(tmp_path / "state-1", tmp_path / name)
+    files = sorted(copy.iterdir())
+    if not has_claims:
+        (tmp_path / "owns-state-1").unlink()
+    start(tmp_path)
+    assert sorted(copy.iterdir()) == files
+    # A recovery without a log reads the newest of these, so the copy must not be among them.
+    assert data_dir.state_directories(tmp_path) == [tmp_path / "state-1"]
+    assert data_dir.next_state_name(tmp_path) == ("state-3" if name == "state-2" else "state-2")
+    data_dir.remove_node(tmp_path)
+    assert not (tmp_path / "state-1").exists()
+    # This is how a local cluster is wiped.
+    remove_own_files(tmp_path, DATA_DIRECTORY)
+    start(tmp_path)
+    assert sorted(copy.iterdir()) == files
+
+
+def test_a_new_node_refuses_to_take_a_spared_copy_for_its_first_state(tmp_path):
+    """The node was using state-2 when it was wiped, and state-1 was an operator's copy."""
+    start(tmp_path)
+    shutil.copytree(tmp_path / "state-1", tmp_path / "state-2")
+    (tmp_path / "owns-state-1").rename(tmp_path / "owns-state-2")
+    data_dir.remove_node(tmp_path)
+    remove_own_files(tmp_path, DATA_DIRECTORY)
+    files = sorted(tmp_path.rglob("*"))
+    with pytest.raises(StoreOccupied, match=r"state-1.* a new node needs this name.* move it"):
+        start(tmp_path)
+    assert sorted(tmp_path.rglob("*")) == files
+    copy = (tmp_path / "state-1").rename(tmp_path / "state-20270105")
+    start(tmp_path)
+    assert (copy / "CURRENT").exists()
+
+
+def test_an_operators_copies_outlast_the_evidence_that_they_resemble_or_were_moved_into(tmp_path):
+    start(tmp_path)
+    shutil.copytree(tmp_path / "state-1", tmp_path / "state-20270105")
+    for index in range(set_aside.EVIDENCE_MAX + 2):
+        start(tmp_path)
+        set_aside.mark(tmp_path, {"term": 1, "index": index})
+        evidence, _ = set_aside.set_aside(tmp_path)
+        if index == 0:
+            shutil.copytree(evidence, tmp_path / "evidence-20270105-1")
+    assert not (tmp_path / "evidence-1-0/state-1").exists()
+    assert (tmp_path / "evidence-1-0/state-20270105/CURRENT").exists()
+    assert (tmp_path / "evidence-20270105-1/state-1/CURRENT").exists()
 
 
 def test_a_full_disk_costs_only_our_files(tmp_path, monkeypatch):

@@ -108,7 +108,7 @@ def check(parts: list[bytes]) -> None:
             for entry in entries:
                 key, value = keys.encode_entry(entry, log.term(entry.index - 1))
                 assert records[key] == value
-            lineage_at_start(log.lineage, log, state_hash=0)
+            lineage_at_start(log.lineage, log, state_hash=0, state_format=2)
             directory_identity = identity_file.claim(
                 folder, watermark_path(path), new=False, batch=log.batch_at_open
             ).directory_identity

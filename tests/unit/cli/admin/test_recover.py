@@ -2,8 +2,7 @@
 
 `run` runs the real command in this process. `survivor` writes the data directory that a member of the lost cluster
 `CLUSTER` (n1 to n3) has left behind. `history(name, last)` is its log, all in term 1: five entries that write no key,
-one of which publishes the client address 127.0.0.1:9, and then one put per entry, of the keys k006, k007 and so on. A
-recovery adds `BUMP_MIN` to the revision.
+one of which publishes the client address 127.0.0.1:9, and then one put per entry, of the keys k006, k007 and so on.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ def test_it_says_what_was_found_and_what_comes_next(tmp_path: Path, old: Path) -
     assert facts["uncommitted"].startswith("10 of the log entries, as far as this node knew; they are kept")
     assert missing[0] == "What may be missing:"
     assert "acknowledged after this node received its last log entry" in missing[1][0]
-    assert f"node n3, the only node of a new cluster, at revision {BUMP_MIN + 56}." in made[0]
+    assert "node n3, the only node of a new cluster." in made[0]
     assert [line.split()[0] for line in made[1]] == ["leases", "locks", "sessions", "watches", "clients"]
     # The report ends with a command line that `raftkv node` accepts.
     program, name, *arguments = shlex.split(coming[1][-1])
@@ -98,7 +97,7 @@ def test_preserved_data_is_named_and_both_ways_out_work(tmp_path: Path, old: Pat
     shown = run("recover", old, "--data-dir", tmp_path / "new").stdout
     export, again = (shlex.split(text)[1:] for text in shown.split("`")[1:4:2])
     assert 'put -- "k060"' in run(*export, "--from-revision", "1").stdout
-    assert f"at revision {BUMP_MIN + 56}." in run(*again[:-1], tmp_path / "other").stdout
+    assert "revision         56" in run(*again[:-1], tmp_path / "other").stdout
 
 
 def test_damage_is_one_line_and_exit_code_1(tmp_path: Path, old: Path) -> None:

@@ -1,6 +1,6 @@
 """`snapshot status` and `snapshot restore`: output formats, errors, and cleanup after a failure.
 
-`run` runs the real command in this process. A restore adds at least `BUMP_MIN` to the backup's revision.
+`run` runs the real command in this process.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import shutil
 import signal
 import subprocess
@@ -17,9 +18,8 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb.kv_pb2 import PutRequest
-from raftkv.cli.admin import restore
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.state.backups.restoring import BUMP_MIN
+from raftkv.state.backups.restoring import BUMP_MAX, BUMP_MIN
 from raftkv.state.layout.keys import STATE_KEY, StateHeader
 from tests.support.commands import call_raftkv, environment
 from tests.unit.cli.running import run
@@ -89,7 +89,7 @@ def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
         feeding = feeding.format(name=name, file=str(file))
         assert run_process("snapshot", "status", name, prelude=feeding, stdin=data).stdout == told
         done = run_process("snapshot", "restore", name, *options(tmp_path / "a" / "data"), prelude=feeding, stdin=data)
-        assert done.stdout.endswith("(of the backup: 42)\n"), done.stderr
+        assert done.stdout.endswith("(revision of the backup: 42)\n"), done.stderr
         shutil.rmtree(tmp_path / "a")
     cut = run_process("snapshot", "restore", "-", *options(tmp_path / "a" / "data"), stdin=data[:-100])
     assert cut.returncode == 1
@@ -130,9 +130,16 @@ def test_restore_says_what_it_made(tmp_path: Path) -> None:
     assert done.returncode == 0
     assert done.stderr == ""
     assert done.stdout.startswith(f"Restored n1 at {data_dir}: member ")
-    assert done.stdout.endswith(f"revision {BUMP_MIN + 42} (of the backup: 42)\n")
-    bumped = run("snapshot", "restore", file, *options(tmp_path / "other"), "--bump-revision", 2 * BUMP_MIN)
-    assert f"revision {2 * BUMP_MIN + 42} " in bumped.stdout
+    # The first leader chooses the new revision, so the output must name no other than the backup's.
+    assert re.search(r"member \w+ of cluster \w+ \(revision of the backup: 42\)\n$", done.stdout)
+
+
+@pytest.mark.parametrize(("bump", "is_ahead"), [(10**12, False), (BUMP_MAX, True)])
+def test_restore_warns_if_a_bump_passes_the_clock(tmp_path: Path, bump: int, is_ahead: bool) -> None:
+    file = write(tmp_path / "backup")
+    done = run("snapshot", "restore", file, *options(tmp_path / "data"), f"--bump-revision={bump}")
+    assert done.returncode == 0
+    assert ("ahead of this machine's clock" in done.stderr) == is_ahead
 
 
 def test_settings_come_from_the_environment_of_a_node(tmp_path: Path) -> None:
@@ -151,10 +158,6 @@ def test_settings_come_from_the_environment_of_a_node(tmp_path: Path) -> None:
     assert same.stdout.partition(": ")[2] == mine.stdout.partition(": ")[2]
 
 
-def test_the_default_bump_is_the_smallest_allowed() -> None:
-    assert restore._BUMP_REVISION_DEFAULT == BUMP_MIN
-
-
 @pytest.mark.parametrize(
     ("changed", "text"),
     [
@@ -164,6 +167,8 @@ def test_the_default_bump_is_the_smallest_allowed() -> None:
         (["--initial-cluster", ","], "--initial-cluster: names no member"),
         (["--bump-revision", "5"], f"--bump-revision: 5 must be from {BUMP_MIN} to"),
         (["--bump-revision", "x"], "Invalid value for '--bump-revision'"),
+        (["--keep-revision"], "--keep-revision: applies only to a snapshot of etcd"),
+        (["--keep-revision", f"--bump-revision={2 * BUMP_MIN}"], "--keep-revision: contradicts --bump-revision"),
         (["--initial-cluster-token", ""], "--initial-cluster-token: must have 1 to 256 characters"),
     ],
 )
@@ -173,6 +178,10 @@ def test_bad_usage_names_the_flag(tmp_path: Path, changed: list[str], text: str)
     assert done.returncode == 2
     assert text in done.stderr
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_the_default_bump_is_the_smallest_allowed() -> None:
+    assert f"[default: {BUMP_MIN}]" in " ".join(run("snapshot", "restore", "--help").stdout.split())
 
 
 @pytest.mark.parametrize("flag", ["--name", "--data-dir", "--initial-cluster"])

@@ -2,7 +2,7 @@
 
 With --replace, the old data moves into a subdirectory `replaced-…`. A recovery in place also writes the note
 `recovered-from`. Until a node runs, that note makes the directory stand for the replaced data as a source, so that all
-nodes can be recovered from the same state. Each recovery adds `BUMP_MIN` to its source's revision.
+nodes can be recovered from the same state. Each recovery adds 1 to its source's revision.
 
 `run` runs the real command in this process. `survivor` writes the directory of a member of `CLUSTER` (n1 to n3). Its
 log `history(name, N)` writes N - 5 keys, and ends at revision N - 4. `started` opens a directory as a node does,
@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.state.backups.restoring import BUMP_MIN
 from raftkv.storage.data_dir import check_usable
 from raftkv.storage.errors import StoreUnusable
 from tests.support.ports import own_port
@@ -160,11 +159,11 @@ def test_a_recovery_can_replace_its_own_source(data):
 
 
 def recover_in_place(name, target, *sources):
-    """Recover the node `name` into `target`. Return the report, and the revision at which the new node begins."""
+    """Recover the node `name` into `target`. Return the report, and the revision of the recovered source."""
     members = ",".join(f"{name}={address}" for name, address in CLUSTER.items())
     done = run("recover", *sources, "--replace", "--name", name, "--data-dir", target, "--initial-cluster", members)
     assert done.returncode == 0, done.stderr
-    return done.stdout, int(re.search(r"at revision (\d+)", done.stdout)[1])
+    return done.stdout, int(re.search(r"revision +(\d+)", done.stdout)[1])
 
 
 def test_a_recovery_in_place_gives_the_same_state_for_every_node_and_every_repetition(data):
@@ -191,12 +190,12 @@ def test_two_survivors_are_recovered_in_place_one_after_the_other(data, tmp_path
     """All three nodes get the state of the longer log, at revision 56, although the sources are replaced on the way."""
     shorter = survivor(tmp_path / "n1", "n1", history("n1", 20), applied=10, commit=10)
     targets = {"n1": shorter, "n3": data, "n2": tmp_path / "n2"}
-    assert {recover_in_place(name, path, shorter, data)[1] for name, path in targets.items()} == {BUMP_MIN + 56}
+    assert {recover_in_place(name, path, shorter, data)[1] for name, path in targets.items()} == {56}
 
 
 @pytest.mark.parametrize("version", ["this one", "an older one"])
 def test_once_its_node_has_run_a_recovered_directory_stands_for_itself(data, version):
-    """A recovery after the node's start reads the node's own data, and so bumps the revision a second time.
+    """A recovery after the node's start reads the node's own data, and so raises the revision a second time.
 
     An older version of raftkv does not remove the note when it starts.
     """
@@ -206,7 +205,7 @@ def test_once_its_node_has_run_a_recovered_directory_stands_for_itself(data, ver
         assert "recovered-from" not in names(data)
     if version == "an older one":
         (data / "recovered-from").write_text(note)
-    assert recover_in_place("n3", data, data)[1] == revision + BUMP_MIN
+    assert recover_in_place("n3", data, data)[1] == revision + 1
 
 
 def test_a_restored_directory_does_not_stand_for_the_data_that_it_has_replaced(backup, data):

@@ -117,3 +117,36 @@ def test_a_long_list_is_not_read_at_once() -> None:
     source = io.BytesIO(json.dumps({"header": {}, "kvs": KVS[:1] * 1000}).encode())
     next(iter(KeyFile(source)))
     assert source.tell() < 1000
+
+
+@pytest.mark.parametrize("ensure_ascii", [True, False])
+def test_a_long_entry_may_be_cut_anywhere(monkeypatch: pytest.MonkeyPatch, ensure_ascii: bool) -> None:
+    """A long string is decoded chunk by chunk. These chunks end at every position of each escape and surrogate pair."""
+    monkeypatch.setattr(json_stream, "_SHORT_CHARACTERS_MAX", 100)
+    value = 'ab"\\u\n\x01é😀😀' * 100
+    entry = json.dumps({"key": "k", "lease": 0, "value": value}, ensure_ascii=ensure_ascii, indent=1).encode()
+    assert read(entry + GOOD) == [(b"k", value.encode()), (b"a", b"1")]
+
+
+@pytest.mark.parametrize(
+    ("end", "problem"),
+    [
+        (b"", "cut short"),
+        (rb"\u00", "cut short"),
+        (rb'\q"}', "invalid escape"),
+        (b'\n"}', "control character"),
+        (rb'\ud83d"}', "'value' is not valid Unicode"),
+        (b'", 5: 6}', "not valid JSON"),
+        (b"a" * 2000 + b'"}', "too large for an entry"),
+        (b'", "lease": "' + b"a" * 1500 + b'"}', "too large for an entry"),
+        (b'", "lease": [' + b"1," * 500 + b"1]}", "too large for an entry"),
+        (b'"' + b', "lease": 0' * 20 + b"}", "too large for an entry"),
+    ],
+    ids=range(10),
+)
+def test_a_bad_long_entry_is_named_with_its_line(monkeypatch: pytest.MonkeyPatch, end: bytes, problem: str) -> None:
+    """The limit applies to one entry, so the 2,400 bytes of good entries before it do not count."""
+    monkeypatch.setattr(json_stream, "_SHORT_CHARACTERS_MAX", 100)
+    monkeypatch.setattr(json_stream, "RECORD_BYTES_MAX", 2000)
+    with pytest.raises(BadInput, match=f"^line 101: .*{problem}"):
+        read(GOOD * 100 + b'{"key": "k", "value": "' + b"a" * 1000 + end)

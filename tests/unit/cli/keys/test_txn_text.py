@@ -6,6 +6,7 @@ It has three parts, separated by empty lines: the comparisons, the requests on s
 from __future__ import annotations
 
 import io
+import tracemalloc
 
 import click
 import pytest
@@ -120,3 +121,46 @@ def test_a_malformed_escape_is_a_usage_error(escape: str) -> None:
 def test_other_malformed_text_is_a_usage_error(text: bytes, reason: str) -> None:
     with pytest.raises(click.UsageError, match=reason):
         read_txn(io.BytesIO(text))
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "{}",
+        '{}("k") = "1"',
+        'mod("k") {} "1"',
+        'mod("k") = "{}"',
+        'lease("k") = "{}"',
+        "\n{}",
+        "\nput k v {}",
+        '\nput k "{}',
+        "\ndel k {}",
+        "\nget k {} --prefix",
+    ],
+)
+def test_an_error_quotes_only_a_part_of_a_long_line(template: str) -> None:
+    with pytest.raises(click.UsageError, match="malformed") as raised:
+        read_txn(io.BytesIO(template.format("a" * 100_000).encode()))
+    assert len(raised.value.message) < 1000
+
+
+@pytest.mark.parametrize(("text", "byte"), [(b"a", b"a"), (rb"\xff", b"\xff"), (b'\\"', b'"')])
+def test_a_quoted_value_needs_little_memory(text: bytes, byte: bytes) -> None:
+    source = io.BytesIO(b'\nput k "%s"\n' % (text * 30_000))
+    tracemalloc.start()
+    try:
+        request = read_txn(source)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert request.success[0].request_put.value == byte * 30_000
+    assert peak_bytes < 2 << 20
+
+
+def test_a_line_of_many_words_is_refused() -> None:
+    with pytest.raises(click.UsageError, match="over 100 words"):
+        operation("put k" + " word" * 1000)
+
+
+def test_an_escaped_quote_is_no_part_of_the_operator() -> None:
+    assert comparison(r'value("k")="a\"b"').value == b'a"b'

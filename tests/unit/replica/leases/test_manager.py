@@ -631,9 +631,16 @@ def test_each_session_without_a_user_is_proposed_for_its_end_once(monkeypatch: p
 def test_the_largest_sessions_are_ended_until_the_stored_results_fit(limit: int, ended: list[int]) -> None:
     """Three sessions store results of 10, 30 and 20 bytes. `ended` are those that must go to fit into `limit` bytes."""
     sizes = {1: 10, 2: 30, 3: 20}
-    auth = SimpleNamespace(revision=0)
+    auth = SimpleNamespace(revision=0, start_id=0)
     machine = SimpleNamespace(auth=auth, session_owners={}, session_sizes=sizes, stored_result_bytes=60)
     assert unwanted_sessions.UnwantedSessions(limit).take(machine) == ended
+
+
+def test_of_equally_large_sessions_the_newest_ends_first_whatever_the_start_id() -> None:
+    auth = SimpleNamespace(revision=0, start_id=7)
+    sizes = {number ^ 7: 10 for number in (1, 2, 3)}
+    machine = SimpleNamespace(auth=auth, session_owners={}, session_sizes=sizes, stored_result_bytes=30)
+    assert unwanted_sessions.UnwantedSessions(20).take(machine) == [3 ^ 7]
 
 
 @pytest.mark.parametrize("is_refused", [False, True], ids=["lost", "refused"])

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import itertools
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -67,7 +68,7 @@ def test_a_token_is_valid_at_every_node_of_its_cluster_for_its_time(method: str,
     auth = AuthState(MemoryStore())
 
     # The token is issued at auth revision 5, which the state of the other node has not reached yet.
-    token = here.issue(USER, 5)
+    token = here.issue(USER, 5, start_id=0)
     with pytest.raises(TokenNewerThanState):
         there.identity_of(token, auth)
     auth.revision = 5
@@ -77,7 +78,13 @@ def test_a_token_is_valid_at_every_node_of_its_cluster_for_its_time(method: str,
     auth.users[USER.name] = auth.users_by_id[USER.id] = USER
     unsigned = jwt.encode({"username": USER.name, "revision": 5, "exp": 2000, "aud": "1"}, None, "none")
     altered = token[:-9] + ("1" if token[-9] == "0" else "0") + token[-8:]
-    for bad in (foreign.issue(USER, 5), unsigned, altered, "é.\udcff.", *(token[:size] for size in range(len(token)))):
+    for bad in (
+        foreign.issue(USER, 5, start_id=0),
+        unsigned,
+        altered,
+        "é.\udcff.",
+        *(token[:size] for size in range(len(token))),
+    ):
         assert there.identity_of(bad, auth) is None
 
     now += 59
@@ -216,8 +223,11 @@ async def test_a_user_who_does_not_exist_looks_like_one_who_does(checker: Passwo
 async def test_odd_passwords_and_hashes(checker: Passwords) -> None:
     """`hash(password, given)` hashes the password, or else accepts `given`, a bcrypt hash in base64."""
     assert await checker.hash("", base64.b64encode(HASH).decode()) == HASH
-    # An empty password, a NUL byte and bcrypt's maximum of 72 bytes all work, and a further character counts.
-    for password in ("", "a\0b", "é" * 36):
+    # The empty password fails although it matches its hash, and so do the NUL bytes that bcrypt takes for it.
+    hashed = await checker.hash("", "")
+    assert [await log_in(checker, "b:1", each, hashed) for each in ("", "\0", "\0\0")] == [False] * 3
+    # A NUL byte and bcrypt's maximum of 72 bytes work, and a further character counts.
+    for password in ("a\0b", "é" * 36):
         hashed = await checker.hash(password, "")
         assert [await log_in(checker, "a:1", each, hashed) for each in (password, password + "x")] == [True, False]
     # A user without a stored hash cannot log in with the empty password.
@@ -226,3 +236,21 @@ async def test_odd_passwords_and_hashes(checker: Passwords) -> None:
     for password, given in (("é" * 37, ""), ("", "é"), ("", base64.b64encode(HASH.replace(b"$04", b"$31")).decode())):
         with pytest.raises(InvalidField):
             await checker.hash(password, given)
+
+
+@pytest.mark.parametrize("method", ["simple", "ES256"])
+def test_a_token_is_valid_only_for_the_start_of_the_cluster_that_issued_it(method: str, keys: Path) -> None:
+    """Two starts from one backup have the same cluster ID, users and keys. A start id of 0 is a cluster of 0.11.0."""
+    text = f"jwt,priv-key={keys / method},pub-key={keys / method}.pub,sign-method={method}"
+    settings = load_jwt_settings(method if method == "simple" else text)
+    auth = AuthState(MemoryStore())
+    auth.revision = 5
+    auth.users[USER.name] = auth.users_by_id[USER.id] = USER
+    for issued_by, auth.start_id in itertools.product((0, 7, 8), repeat=2):
+        tokens = Tokens(1, 60, settings, lambda: 1000.0)
+        identity = tokens.identity_of(tokens.issue(USER, 5, issued_by), auth)
+        assert (identity is not None) == (issued_by == auth.start_id)
+    if settings:
+        # A program that has the key can still sign its own tokens.
+        claims = {"username": USER.name, "revision": 5, "exp": 2000, "aud": "1"}
+        assert tokens.identity_of(jwt.encode(claims, settings.signing_key, method), auth) is not None

@@ -5,7 +5,6 @@ import contextlib
 import ipaddress
 import ssl
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -20,13 +19,13 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.http import probes
 from raftkv.server.http.router import HttpRouter
 from raftkv.server.process import tls as tls_module
-from raftkv.server.process.certificate_policy import split_names_warning
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.settings import cipher_suites
 from raftkv.server.settings.config import NodeConfig
 from tests.support.waiting import eventually
 
 TLS_1_2, TLS_1_3 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
+CLIENT_AUTH, SERVER_AUTH = x509.ExtendedKeyUsageOID.CLIENT_AUTH, x509.ExtendedKeyUsageOID.SERVER_AUTH
 
 
 def day(number):
@@ -37,9 +36,21 @@ class Certificate:
     """A key and a certificate, saved as NAME.key and NAME.pem. The file also has any intermediate CA.
 
     `days` is the period of validity relative to today. Without an issuer, the certificate is self-signed.
+    `usages` is the extended key usage, if any.
     """
 
-    def __init__(self, directory, name, issuer=None, *, is_ca=False, days=(-1, 90), hosts=("127.0.0.1",)):
+    def __init__(
+        self,
+        directory,
+        name,
+        issuer=None,
+        *,
+        is_ca=False,
+        days=(-1, 90),
+        hosts=("127.0.0.1",),
+        usages=(),
+        constraints=None,
+    ):
         self.key = ec.generate_private_key(ec.SECP256R1())
         self.serial = x509.random_serial_number()
         self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -48,8 +59,10 @@ class Certificate:
         builder = x509.CertificateBuilder(
             signer.subject, self.subject, self.key.public_key(), self.serial, *map(day, days)
         )
-        builder = builder.add_extension(x509.BasicConstraints(is_ca, None), critical=True)
+        builder = builder.add_extension(constraints or x509.BasicConstraints(is_ca, None), critical=True)
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        if usages:
+            builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         self.pem = builder.sign(signer.key, hashes.SHA256()).public_bytes(Encoding.PEM)
         self.chain = self.pem + issuer.chain if issuer else b""
         self.file = directory / f"{name}.pem"
@@ -166,8 +179,7 @@ async def test_an_allowed_common_name_may_contain_spaces(ports, side):
     await ports.serve(side, **{f"{side}_cert_allowed_cn": "other, etcd user"})
     assert await ports.session(ports.issue("etcd user"))
     assert not await ports.session(ports.issue("stranger"))
-    # For compatibility, spaces also separate the names of peers, so "etcd user" admits "user" on the peer port.
-    assert bool(await ports.session(ports.user)) == (side == "peer")
+    assert not await ports.session(ports.user)
 
 
 async def test_an_exact_common_name_does_not_admit_its_words(ports):
@@ -177,14 +189,60 @@ async def test_an_exact_common_name_does_not_admit_its_words(ports):
     assert not await ports.session(ports.user)
 
 
+@pytest.mark.parametrize("names", ["node other", "node;other", "node\nother"])
+async def test_a_node_refuses_a_list_in_which_no_comma_separates_its_own_name(ports, names):
+    with pytest.raises(ConfigError, match="lacks this node's name 'node'; write 'node,other'"):
+        ports.node_tls(ports.own, peer_cert_allowed_cn=names)
+    # The name is a word of another name here, but it is also listed by itself.
+    await ports.serve("peer", peer_cert_allowed_cn=f"{names},node")
+    assert await ports.session(ports.own)
+
+
+async def test_the_corrected_list_keeps_other_names_with_spaces(ports):
+    with pytest.raises(ConfigError, match="write 'etcd peer,node,other'"):
+        ports.node_tls(ports.own, peer_cert_allowed_cn="etcd peer,node other")
+
+
+@pytest.mark.parametrize("allowed", ["", "München", "München,etcd peer"])
+async def test_a_node_starts_with_a_subject_in_latin_1(ports, allowed):
+    """OpenSSL writes such a T61String with `string_mask=default`, but `cryptography` cannot decode it."""
+    own = ports.issue("Munchen")
+    der = ssl.PEM_cert_to_DER_cert(own.pem.decode()).replace(b"\x0c\x07Munchen", b"\x14\x07M\xfcnchen")
+    assert b"M\xfcnchen" in der
+    own.file.write_text(ssl.DER_cert_to_PEM_cert(der))
+    assert ports.node_tls(own, peer_cert_allowed_cn=allowed).ports
+
+
+async def test_a_certificate_with_unreadable_extensions_needs_a_list_of_peers(ports, caplog):
+    """OpenSSL accepts a path length in a certificate that is no CA, but `cryptography` reads none of its extensions."""
+    constraints = x509.UnrecognizedExtension(x509.ExtensionOID.BASIC_CONSTRAINTS, bytes.fromhex("3003020100"))
+    odd = ports.issue("odd", usages=[CLIENT_AUTH, SERVER_AUTH], constraints=constraints)
+    with pytest.raises(ConfigError, match=r"extensions cannot be read \(path_length.* --peer-cert-allowed-cn"):
+        ports.node_tls(odd)
+    ports.node_tls(odd, peer_cert_allowed_cn="odd")
+    await ports.serve("peer")
+    assert not await ports.session(odd)
+    await eventually(lambda: "its extensions cannot be read" in caplog.text)
+    await ports.serve("peer", peer_cert_allowed_cn="odd")
+    assert await ports.session(odd)
+
+
+async def test_the_peer_port_refuses_a_certificate_that_is_only_for_clients(ports, caplog):
+    await ports.serve("peer")
+    assert not await ports.session(ports.issue("shop", usages=[CLIENT_AUTH]))
+    await eventually(lambda: "its extended key usage lacks serverAuth" in caplog.text)
+    # The manual and kubeadm give a node both usages.
+    assert await ports.session(ports.issue("n2", usages=[CLIENT_AUTH, SERVER_AUTH]))
+    assert await ports.session(ports.issue("n3", usages=()))
+
+
 @pytest.mark.parametrize(
-    ("names", "is_exact", "admitted"),
-    [("a, b c", False, "admits 'b', 'c';"), ("a, b c", True, ""), ("a, b", False, "")],
+    ("side", "settings"),
+    [("client", {}), ("peer", {"peer_cert_allowed_cn": "shop"}), ("peer", {"peer_cert_allowed_hostname": "127.0.0.1"})],
 )
-def test_the_warning_names_the_words_that_are_admitted(names, is_exact, admitted):
-    warning = split_names_warning(SimpleNamespace(peer_cert_allowed_cn=names, peer_cert_exact_cn=is_exact))
-    assert admitted in warning
-    assert bool(admitted) == bool(warning)
+async def test_the_client_port_and_a_list_of_peers_need_no_usage_for_servers(ports, side, settings):
+    await ports.serve(side, **settings)
+    assert await ports.session(ports.issue("shop", usages=[CLIENT_AUTH]))
 
 
 async def test_a_damaged_certificate_in_the_chain_is_rejected_with_a_reason(ports, caplog):

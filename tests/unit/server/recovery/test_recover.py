@@ -7,7 +7,7 @@ member change (4) and a malformed entry (5). Each later entry puts a key of its 
 as the value.
 
 `config` describes the new directory, `started` opens a directory as a node does, and `files` maps each path to its hash
-and modification time. `recover` raises the revision by BUMP_MIN, so that no revision is used twice.
+and modification time. `recover` raises the log index by BUMP_MIN, and counts as one revision.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def expected(entries: Sequence[Entry]) -> StateMachine:
     machine = StateMachine(MemoryStore())
     for each in entries:
         machine.apply(each.index, each.term, decode_batch(each.data) if each.index not in (4, 5) else [])
-    convert_for_new_cluster(machine.store, BUMP_MIN)
+    convert_for_new_cluster(machine.store)
     return StateMachine(machine.store)
 
 
@@ -94,7 +94,7 @@ def test_all_entries_are_there_and_the_old_directory_is_as_it_was(tmp_path: Path
     assert found.notes == []
     newest = max(mtime for path, (_, mtime) in before.items() if path.suffix in (".log", ".watermark"))
     assert found.last_written_at == pytest.approx(newest / 1e9)
-    assert told.restored.revision == found.revision + BUMP_MIN == machine.revision
+    assert told.restored.backup_revision == found.revision == machine.revision - 1
 
 
 def test_it_is_private_and_belongs_to_the_node_s_user(tmp_path: Path, old: Path) -> None:
@@ -465,6 +465,6 @@ def test_wrong_settings_are_named_before_anything_is_read(tmp_path: Path, settin
 def test_it_can_be_recovered_from_what_was_recovered(tmp_path: Path, old: Path) -> None:
     first: Recovered = recover([old], config(tmp_path / "1"))
     second = recover([tmp_path / "1"], config(tmp_path / "2", name="n3", initial_cluster={"n3": CLUSTER["n3"]}))
-    assert second.old_cluster.revision == first.restored.revision
-    assert second.restored.revision == first.restored.revision + BUMP_MIN
+    assert second.old_cluster.revision == first.old_cluster.revision + 1
+    assert second.old_cluster.last_index == first.old_cluster.last_index + BUMP_MIN
     assert second.config.conf.voters == (second.restored.node_id,)

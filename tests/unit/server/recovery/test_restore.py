@@ -1,7 +1,7 @@
 """What `snapshot restore` makes is what a node of the new cluster starts with.
 
-`write_backup` saves a state as a backup file. A restore raises the revision, the index and the term by a *bump*, which
-is BUMP_MIN by default, so that the new cluster reuses none of the old cluster's numbers.
+`write_backup` saves a state as a backup file. A restore raises the index and the term by a *bump*, which is BUMP_MIN by
+default. It counts as one revision, and leaves the rest to the first leader.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.server.recovery.restore import BackupStatus, RestoreConfig, RestoreF
 from raftkv.server.settings.config import NodeConfig, founding_conf
 from raftkv.state.backups.restoring import BUMP_MAX, BUMP_MIN
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.layout.keys import ROLLBACK_FORMAT, STATE_FORMAT, STATE_KEY
+from raftkv.state.layout.keys import STARTED_FORMAT, STATE_FORMAT, STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 from tests.unit.storage.backups import write_backup
@@ -90,7 +90,7 @@ def test_all_nodes_begin_alike(tmp_path: Path, file: Path, machine: StateMachine
             storage.check_membership(conf)
             assert storage.repaired == []
             assert made.backup_revision == machine.revision
-            assert own.revision == made.revision == machine.revision + BUMP_MIN
+            assert own.revision == machine.revision + 1
             dumps.append(list(own.dump()))
             hashes.add(own.rolling_hash)
     assert dumps[0] == dumps[1] == dumps[2]
@@ -163,9 +163,9 @@ def test_a_backup_without_a_state_is_refused(tmp_path: Path) -> None:
         inspect(file)
 
 
-@pytest.mark.parametrize("other", [STATE_FORMAT - 1, ROLLBACK_FORMAT + 1])
+@pytest.mark.parametrize("other", [STATE_FORMAT - 1, STARTED_FORMAT + 1])
 def test_a_state_of_another_format_is_refused(tmp_path: Path, machine: StateMachine, other: int) -> None:
-    """The first byte of the state's header is its format. The known ones are STATE_FORMAT to ROLLBACK_FORMAT."""
+    """The first byte of the state's header is its format. The known ones are STATE_FORMAT to STARTED_FORMAT."""
     stored = machine.store.get(STATE_KEY)
     assert stored is not None
     machine.store.write([(STATE_KEY, bytes((other,)) + stored[1:])], ())

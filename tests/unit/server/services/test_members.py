@@ -17,10 +17,13 @@ import grpc
 import pytest
 
 from raftkv._pb import cluster_pb2 as pb
+from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft import automatic_changes
 from raftkv.raft.errors import ConfChangePending
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind
+from raftkv.replica.admission.check import AdmissionCheck
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.server.grpc_errors import ErrorStatus, RelayedError
 from raftkv.server.node_api import NodeApi
 from raftkv.state.commands import CommandKind
@@ -249,6 +252,31 @@ async def test_a_follower_asks_the_leader_and_passes_its_answer_on(three: list[S
     done = await served.cluster.MemberRemove(ask)
     # The header names the follower, because the client would otherwise take this node for the leader.
     assert done.header.member_id == served.node.node_id
+
+
+async def test_a_forwarded_change_succeeds_after_acknowledgements_have_overtaken_it(
+    three: list[Served], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The follower's request carries a greeting from before a write that the follower has acknowledged since."""
+    leader, follower, _ = three
+    earlier = follower.node.members._peers.metadata(leader.node.node_id)
+    await leader.kv.Put(PutRequest(key=b"key"))
+    await asyncio.sleep(1)
+    monkeypatch.setattr(follower.node.members._peers, "metadata", lambda peer: earlier)
+    await follower.cluster.MemberRemove(pb.MemberRemoveRequest(ID=three[2].node.node_id))
+    assert changes(leader) == [(ConfChangeKind.REMOVE, three[2].node.node_id)]
+
+
+async def test_a_follower_asks_again_after_the_leader_has_refused_its_greeting(
+    three: list[Served], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader has not read a refused request, so its outcome is known, and it may be repeated."""
+    leader, follower, _ = three
+    refusals = [None, GreetingRefusal("not now", greeting=Greeting())]
+    monkeypatch.setattr(AdmissionCheck, "check_forwarded", lambda *_: refusals.pop())
+    await follower.cluster.MemberRemove(pb.MemberRemoveRequest(ID=three[2].node.node_id))
+    assert refusals == []
+    assert changes(leader) == [(ConfChangeKind.REMOVE, three[2].node.node_id)]
 
 
 async def test_a_node_with_data_of_its_own_is_not_added(virtual: Cluster, served: Served, n2: int) -> None:

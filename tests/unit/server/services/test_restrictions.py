@@ -128,7 +128,7 @@ async def test_a_node_that_lags_catches_up_before_it_decides(
     token = (await root.log_in(user)).token if user else ""
     outcome = asyncio.create_task(Login(lagging.channel, token).outcome(method, **fields))
     await eventually(lambda: lagging.pending or outcome.done())
-    assert not lagging.node.machine.has_had_restrictions
+    assert not lagging.node.machine.has_had_users
     lagging.release()
     assert await outcome == (OK if user else NO_USER)
     assert lagging.node.machine.revision == (2 if user else 1)

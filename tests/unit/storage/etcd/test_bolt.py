@@ -10,6 +10,7 @@ import fcntl
 import gzip
 import io
 import random
+from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
@@ -21,6 +22,8 @@ from raftkv.server.recovery.restore import RestoreConfig, RestoreFailed, inspect
 from raftkv.state.layout.keys import STATE_KEY, StateHeader
 from raftkv.state.store import MemoryStore
 from raftkv.storage.etcd.bolt import BoltWriter, open_etcd_snapshot
+from raftkv.storage.log.opening import FIRST_STATE_NAME
+from raftkv.storage.state_store import StateStore
 from tests.unit.storage.backups import write_backup
 
 
@@ -105,11 +108,17 @@ def test_the_file_of_a_running_etcd_is_refused(tmp_path):
             restore(tmp_path / "db", config(tmp_path, skip_hash_check=True))
 
 
-def test_only_a_bump_changes_the_revision(tmp_path):
+@pytest.mark.parametrize(
+    ("options", "revision", "compact_revision"),
+    [({"keep_revision": True}, 101, -1), ({}, 102, 102), ({"bump_revision": 10**10}, 10**10 + 101, 10**10 + 101)],
+)
+def test_the_revision_and_the_history_are_kept_only_on_request(tmp_path, options, revision, compact_revision):
     (tmp_path / "db").write_bytes(GOOD)
     # The 100 puts have made the revisions 2 to 101.
-    assert restore(tmp_path / "db", config(tmp_path / "a")).revision == 101
-    assert restore(tmp_path / "db", config(tmp_path / "b", bump_revision=10**9)).revision == 10**9 + 101
+    assert restore(tmp_path / "db", config(tmp_path / "a", **options)).backup_revision == 101
+    with closing(StateStore.open(tmp_path / "a" / "new" / "data" / FIRST_STATE_NAME, create=False)) as state:
+        header = StateHeader.decode(state.get(STATE_KEY))
+    assert (header.revision, header.compact_revision) == (revision, compact_revision)
 
 
 def test_an_export_appears_whole_or_not_at_all(tmp_path):

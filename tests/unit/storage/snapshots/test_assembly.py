@@ -79,7 +79,7 @@ def test_a_node_without_a_state_gets_all_of_it(tmp_path: Path, file: SnapshotFil
     receiving = begin(tmp_path / "receiver", file, view_of({}))
     assert transfer(file, receiving) == file.size
     assert state_in(tmp_path / "receiver" / receiving.finish()) == content
-    assert [path.name for path in (tmp_path / "receiver").iterdir() if path.name != "incoming"] == ["state-1"]
+    assert {path.name for path in (tmp_path / "receiver").iterdir()} - {"incoming"} == {"owns-state-1", "state-1"}
     assert list((tmp_path / "receiver" / "incoming").iterdir()) == []
 
 

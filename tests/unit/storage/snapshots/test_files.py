@@ -92,7 +92,7 @@ def test_a_state_arrives(file: SnapshotFile, receiver: Path, content: dict[bytes
     assert name == "state-2"
     assert pairs_in(receiver / name) == content
     assert list((receiver / "incoming").iterdir()) == []
-    assert sorted(path.name for path in receiver.iterdir()) == ["incoming", "state-1", "state-2"]
+    assert sorted(path.name for path in receiver.iterdir()) == ["incoming", "owns-state-2", "state-1", "state-2"]
 
 
 def test_an_empty_state_arrives(tmp_path: Path, spool: SnapshotSpool, receiver: Path) -> None:
@@ -315,6 +315,8 @@ def test_the_switch_to_an_installed_state_is_atomic(
     """A node killed before `LogStore.install` has its old log and state, and one killed after it the new ones."""
     data_dir = tmp_path / "node"
     log = new_log(data_dir)
+    # A node's start claims its state in this way.
+    remove_leftovers(data_dir, log.state_name)
     StateStore.open(data_dir / log.state_name, create=True).close()
     receiving = incoming(data_dir, file)
     transfer(file, receiving)
@@ -346,6 +348,7 @@ def test_a_receiver_killed_while_building_builds_again(
     receiving = incoming(receiver, file)
     transfer(file, receiving)
     killed = image(receiver, tmp_path / "killed")
+    remove_leftovers(killed, "state-1")
     receiving.finish()
     half = killed / "state-2.tmp"
     StateStore.open(half, create=True).close()
