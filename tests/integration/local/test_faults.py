@@ -71,9 +71,14 @@ def test_a_partition_outlasts_a_restart_until_it_is_healed(three_real_nodes: Loc
 
 def test_a_cut_goes_one_way(three_real_nodes: LocalCluster, client: Client) -> None:
     """Nothing that a follower sends arrives. It still receives entries, but cannot ask the leader for a read."""
+    # The first network fault makes new connections, through proxies. A leader sends entries over a new connection only
+    # after the follower has answered there.
+    three_real_nodes.heal(three_real_nodes.inject("delay", "all", "1ms").id)
     leader = three_real_nodes.wait_leader()
     other = next(name for name in three_real_nodes.names if name != leader)
-    before = applied(three_real_nodes, other)
+    client.put("cut", "0")
+    before = applied(three_real_nodes, leader)
+    until(lambda: applied(three_real_nodes, other) >= before)
     three_real_nodes.inject("cut", f"{other}:all")
     client.put("cut", "1")
     # A new leader sends no entries to a node that has never answered it.
