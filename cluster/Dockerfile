@@ -1,5 +1,5 @@
 # One image for the nodes and for the command line. In the checkout: docker build -t raftkv:local -f cluster/Dockerfile .
-FROM python:3.13-slim
+FROM python:3.14-slim
 
 COPY pyproject.toml README.md LICENSE /src/
 COPY constraints /src/constraints/

@@ -84,7 +84,6 @@ def main() -> None:
     needed = PROJECT["dependencies"] + [
         line for extra in extras if extra not in TOOL_EXTRAS for line in requirements(extra)
     ]
-    pip_install("--upgrade", "pip")  # 23.2, which came with Python 3.11, misreads newer metadata
     if versions == "pinned":
         is_installed = install_pinned(extras, needed)
     else:

@@ -139,7 +139,7 @@ def _idle_clusters_stop(_shared_clusters: SharedClusters) -> Iterator[None]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Fail a test during which a client in this process has met an event that its lifecycle does not expect."""
     yield
     events = item.stash[UNEXPECTED_EVENTS]

@@ -8,7 +8,7 @@ jobs:
   release:
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm  # .ci/install is written for Debian 12
+      image: python:3.14-bookworm  # .ci/install is written for Debian 12
       options: --init --privileged  # tests make mount and network namespaces
     env: {GIT_CONFIG_COUNT: 1, GIT_CONFIG_KEY_0: safe.directory, GIT_CONFIG_VALUE_0: "*"}  # the checkout has another owner
     timeout-minutes: 300
@@ -16,6 +16,8 @@ jobs:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with: {node-version: 26}
       - run: .ci/run --full
       - run: scripts/package
       - uses: actions/upload-artifact@v4

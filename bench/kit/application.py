@@ -41,7 +41,7 @@ async def drain(items: AsyncIterable[object]) -> None:
         pass
 
 
-async def first(items: AsyncGenerator[object, None]) -> None:
+async def first(items: AsyncGenerator[object]) -> None:
     async with contextlib.aclosing(items):
         await anext(items)
 

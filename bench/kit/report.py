@@ -39,7 +39,7 @@ def machine_facts() -> dict[str, Any]:
         facts["cpu"] = next(line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
         memory = Path("/proc/meminfo").read_text().split()
         facts["memory_gb"] = round(int(memory[memory.index("MemTotal:") + 1]) / 1e6)
-    except (OSError, StopIteration, ValueError):
+    except OSError, StopIteration, ValueError:
         pass
     describe = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty"]
     git = subprocess.run(describe, capture_output=True, text=True, check=False)

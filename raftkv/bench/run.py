@@ -94,7 +94,7 @@ class Run:
         self.may_have_keys = True
         try:
             await client.put(self.keys.prefix + "first-write", self.keys.next_value())
-        except (AuthError, RequestTooLarge, Unavailable):
+        except AuthError, RequestTooLarge, Unavailable:
             self.may_have_keys = False
             raise
 

@@ -17,7 +17,6 @@ from raftkv.bench.callers import EndedAt, Operation, share_out
 from raftkv.bench.keyspace import Keyspace
 from raftkv.client import AsyncClient, Get, Key, Put, RaftkvError
 from raftkv.client.coordination.watch import Watch
-from raftkv.common import time_limits
 
 LOCK_TTL_S: Final = 10
 LOCK_GRACE_S: Final = 1.0
@@ -118,7 +117,7 @@ class Watches:
             try:
                 await clients[caller % len(clients)].put(keys.next_key(), tag + keys.next_value()[TAG_BYTES:])
                 with contextlib.suppress(TimeoutError):
-                    async with time_limits.timeout_at(deadline):
+                    async with asyncio.timeout_at(deadline):
                         await delivery.done.wait()
             finally:
                 del deliveries[tag]

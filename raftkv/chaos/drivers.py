@@ -17,7 +17,6 @@ from typing import Any
 
 from raftkv.chaos.errors import ChaosError
 from raftkv.chaos.scenario import PROCESS_FAULTS
-from raftkv.common import time_limits
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.injector import conditions_of
 from raftkv.local.faults.kinds import Fault, make_fault
@@ -79,7 +78,7 @@ def hook_driver(command: Sequence[str]) -> Driver:
                 *words, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
             )
             try:
-                async with time_limits.timeout(_HOOK_TIMEOUT_S):
+                async with asyncio.timeout(_HOOK_TIMEOUT_S):
                     exit_code = await process.wait()
             except TimeoutError:
                 os.killpg(process.pid, signal.SIGKILL)

@@ -31,7 +31,6 @@ from raftkv.chaos.report import ChaosReport, Episode
 from raftkv.chaos.scenario import CLIENTS_TARGET, PROCESS_FAULTS, Scenario, ScenarioStep
 from raftkv.chaos.workload import CALL_TIMEOUT_S, Worker
 from raftkv.client import AsyncClient, Member, RaftkvError
-from raftkv.common import time_limits
 from raftkv.common.host_port import split_host_port
 from raftkv.local.faults.kinds import INJECTED_FAULTS
 from raftkv.local.faults.proxy import Proxy
@@ -293,7 +292,7 @@ class Run:
         healed_at = self._now()
         problems = []
         try:
-            async with time_limits.timeout(RECOVERY_S):
+            async with asyncio.timeout(RECOVERY_S):
                 # Each wait below first sets `timeout_message`, which is reported if the time runs out during that wait.
                 timeout_message = "a client call has not returned"
                 await asyncio.gather(*worker_tasks)
@@ -378,7 +377,7 @@ class Run:
     async def _wait_until(self, due_at: float) -> bool:
         """Sleep until `due_at` and return True. Return False as soon as the run is stopped."""
         with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(due_at - self._now()):
+            async with asyncio.timeout(due_at - self._now()):
                 await self._stop.wait()
         return not self._stop.is_set()
 

@@ -204,7 +204,7 @@ def run(arguments: list[str] | None = None) -> int:
     except click.ClickException as error:
         print_error(error.format_message())
         return 1
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         # If Ctrl-C has interrupted an `exec`, such as the one that defines a dataclass, Python remembers the interrupt
         # and would kill itself with SIGINT instead of exiting with 130. Another `exec` clears that state.
         exec("")

@@ -29,7 +29,6 @@ from raftkv.client.for_cli import (
     RoutingPurpose,
     methods,
 )
-from raftkv.common import time_limits
 
 T = TypeVar("T")
 
@@ -80,7 +79,7 @@ def wait_for_sweep(settings: Settings, task: str) -> None:
 
     async def swept() -> None:
         try:
-            async with time_limits.timeout(_limit_s(settings)):
+            async with asyncio.timeout(_limit_s(settings)):
                 while not work.latest or any(each.sweep_revisions_left for each in work.latest.values()):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S / 5)
         except TimeoutError:
@@ -123,7 +122,7 @@ class _Work:
         Unless the user has given a timeout, raise the error class `stalled` if no node makes progress for `STALL_S`.
         """
         loop = asyncio.get_running_loop()
-        limit = time_limits.timeout(None)
+        limit = asyncio.timeout(None)
 
         def extend() -> None:
             if self._settings.is_timeout_default and not limit.expired():

@@ -15,9 +15,9 @@ def version() -> None:
     """Print the versions of raftkv, Python and the main dependencies."""
     click.echo(f"raftkv {__version__}")
     click.echo(f"python {platform.python_version()} ({platform.platform()})")
-    for name in ("grpcio", "protobuf", "plyvel", "plyvel-ci", "plyvel-next"):
+    for name in ("grpcio", "protobuf", "plyvel-next"):
         try:
             click.echo(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:
-            # A package may be missing. Each of the LevelDB bindings is installed only for some versions of Python.
+            # Only the extra `server` installs plyvel-next, and only where it has wheels.
             continue

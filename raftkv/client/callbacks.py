@@ -52,7 +52,7 @@ def call_logged(text: str, subject: object, callback: Callable[..., object], *ar
         if inspect.iscoroutine(result := callback(*arguments)):
             result.close()
             LOG.error("%s: it is an `async def`, so it has not run; pass a plain function", text % (subject,))
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         # A callback raises CancelledError if it asks a cancelled task for its result. That error would end the client's
         # own task without a message. It is never a real cancellation, because a callback cannot await.
         LOG.exception(text, subject)

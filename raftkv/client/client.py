@@ -68,7 +68,6 @@ from raftkv.client.options import (
     check_seconds,
     timeout_from,
 )
-from raftkv.client.python311 import defers_repeats
 from raftkv.client.quotas import Quotas
 from raftkv.rpc import grpc_library
 from raftkv.rpc.grpc_library import grpc
@@ -442,7 +441,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
 
     async def stream(
         self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: TimeoutArg = None
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         """Call a server-streaming RPC, like `call`. The stream uses one connected node and does not fail over.
 
         Args:
@@ -453,7 +452,6 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             async for response in responses:
                 yield response
 
-    @defers_repeats
     async def close(self, *, grace_s: float = 0.0) -> None:
         """Release all locks, revoke the leases that this client keeps alive, and close all connections.
 

@@ -20,7 +20,6 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 
 from raftkv.client.errors import RaftkvError
-from raftkv.common import time_limits
 from raftkv.common.context_variables import own_variable, set_during_block
 
 AsyncFunctionT = TypeVar("AsyncFunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -79,7 +78,7 @@ async def enforce_deadline() -> AsyncIterator[None]:
     scope = current_scope.get()
     if _remaining_s(scope, loop) <= 0:
         raise deadline_error()
-    timeout = time_limits.timeout(None)
+    timeout = asyncio.timeout(None)
     timer: asyncio.TimerHandle | None = None
 
     def check_deadline() -> None:

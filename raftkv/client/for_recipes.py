@@ -37,7 +37,6 @@ from raftkv.client.deadline_scope import (
 )
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import Default, check_seconds, repeatable_timeout
-from raftkv.client.python311 import defers_repeats
 from raftkv.client.slips import must_use
 from raftkv.client.txn import GuardArg, guards_of
 
@@ -64,7 +63,6 @@ __all__ = [  # noqa: RUF022 - by subject
     "SharedLease",
     "body_of",
     "clock",
-    "defers_repeats",
     "expiry",
     "is_closing",
     "is_known_lost",

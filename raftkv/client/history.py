@@ -27,7 +27,6 @@ from raftkv.client.keys import Text
 from raftkv.client.kv import KV
 from raftkv.client.options import DEFAULT, Timeout, TimeoutArg, timeout_from
 from raftkv.client.results import Event, KeyHistory, RangeResult, WatchBatch
-from raftkv.common import time_limits
 
 # The revision of a cluster's first write. An empty cluster is at revision 1.
 FIRST_WRITE_REVISION: Final = 2
@@ -174,7 +173,7 @@ class _Past:
     async def _is_old_etcd(self) -> bool:
         pool = self.client._context.pool
         try:
-            async with time_limits.timeout(self.timeout.total):
+            async with asyncio.timeout(self.timeout.total):
                 # Wait for a node's status, which reveals the kind and version of the server. A new client's first read
                 # may finish before that status arrives.
                 while not (pool.view.is_raftkv or pool.view.cluster_id):
@@ -198,7 +197,7 @@ class _Past:
         async with watch:
             asking = asyncio.create_task(_ask_for_progress(watch), name="raftkv history progress")
             try:
-                async with time_limits.timeout(self.timeout.total):
+                async with asyncio.timeout(self.timeout.total):
                     async for batch in watch.batches():
                         events.extendleft(self._trimmed(event) for event in batch if event.revision <= last)
                         if batch.revision >= last:

@@ -171,7 +171,7 @@ class Maintenance:
 
     async def _snapshot_parts(
         self, addresses: Sequence[str], request: maintenance_pb2.SnapshotRequest, timeout: TimeoutArg, stale_option: str
-    ) -> AsyncGenerator[SnapshotPart, None]:
+    ) -> AsyncGenerator[SnapshotPart]:
         """Yield the parts from `stream_snapshot`, and then verify the snapshot."""
         check = SnapshotCheck()
         sender = None

@@ -119,7 +119,7 @@ def _annotation(record_class: type, name: str) -> Any:
         return fields[name].annotation
     try:
         return typing.get_type_hints(record_class).get(name, Any)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return getattr(record_class, "__annotations__", {}).get(name, Any)
 
 

@@ -36,7 +36,7 @@ class SnapshotPart(NamedTuple):
 
 async def stream_snapshot(
     context: ClientContext, addresses: Sequence[str], request: SnapshotRequest, timeout: TimeoutArg, stale_option: str
-) -> AsyncGenerator[SnapshotPart, None]:
+) -> AsyncGenerator[SnapshotPart]:
     """Yield a snapshot from one node. Until a byte has arrived, a failure leads to the next node.
 
     Args:
@@ -60,7 +60,7 @@ async def stream_snapshot(
                         has_sent = True
                         yield SnapshotPart(response.blob, response.remaining_bytes, stream.endpoint.address)
             return
-        except (AuthError, Closed):
+        except AuthError, Closed:
             raise
         except RaftkvError as error:
             if has_sent:

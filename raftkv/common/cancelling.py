@@ -7,9 +7,8 @@ just before its `cancel()`.
 Conversely, a cancelled task may never see a `CancelledError`. If a TaskGroup is cancelled after one of its tasks has
 failed, the group raises only that failure.
 
-The count that this module reads has a flaw too. Before Python 3.13, if a task of a TaskGroup fails after the group's
-block has ended, the group cancels its own task and never withdraws the request. So use `being_cancelled` only in a task
-that has never survived a failed TaskGroup. In any other task, including a user's, compare two counts.
+A task that has caught a cancellation and carried on still counts as cancelled. So use `being_cancelled` only in a task
+that never does that. In any other task, including a user's, compare two counts.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ def run_interruptibly(
 
     try:
         return run(start())
-    except (asyncio.CancelledError, KeyboardInterrupt):
+    except asyncio.CancelledError, KeyboardInterrupt:
         if inspect.getcoroutinestate(main) != inspect.CORO_CREATED:
             raise
         main.close()

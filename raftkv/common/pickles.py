@@ -14,8 +14,6 @@ def loads_older_pickles(cls: type[T]) -> type[T]:
     Put this decorator above `@dataclass(frozen=True, slots=True)`. Such a class is pickled as a list of values, so new
     fields must come last.
     """
-    # Set the method after `dataclass` has run. Before Python 3.11.4, `dataclass` replaces a `__setstate__` that is
-    # defined in the body of the class.
     cls.__setstate__ = _set_state  # type: ignore[attr-defined]
     return cls
 

@@ -56,7 +56,7 @@ def set_title(title: str) -> None:
             start = ctypes.c_void_p.in_dll(ctypes.CDLL(None), "program_invocation_name").value  # argv[0]
         else:
             return
-    except (ImportError, OSError, ValueError):
+    except ImportError, OSError, ValueError:
         # This Python has no ctypes, or is linked statically.
         return
     present = _shown or b"".join(os.fsencode(word) + b"\0" for word in sys.orig_argv)

@@ -11,7 +11,7 @@ T = TypeVar("T")
 async def shield(future: asyncio.Future[T]) -> T:
     """Wait for `future` and return its result. If the caller is cancelled, `future` is not cancelled.
 
-    This replaces `asyncio.shield`. Since Python 3.14, that function logs an exception that `future` raises after the
+    This replaces `asyncio.shield`. That function logs an exception that `future` raises after the
     caller was cancelled, even if other code handles the exception.
     """
     try:

@@ -68,7 +68,7 @@ class StoredCluster:
         try:
             cluster, supervisor = cls.read(directory or directory_from_environment())
             return cluster if supervisor and supervisor_record.is_alive(supervisor) else None
-        except (OSError, RuntimeError, ValueError, KeyError, TypeError, AttributeError):
+        except OSError, RuntimeError, ValueError, KeyError, TypeError, AttributeError:
             return None
 
     def client(self, node: NodeSpec) -> str:

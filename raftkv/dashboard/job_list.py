@@ -56,7 +56,7 @@ class JobList:
         actions = {"run-job": Jobs.run_now, "pause-job": Jobs.pause, "resume-job": Jobs.resume}
         return {path: functools.partial(act, action) for path, action in actions.items()}
 
-    def follow(self, query: Fields) -> AsyncGenerator[Row, None]:
+    def follow(self, query: Fields) -> AsyncGenerator[Row]:
         """Return a generator that repeatedly yields the current state of one page of the job list.
 
         If `query` has `attention=1`, the list has only the jobs that need attention, such as those whose last run
@@ -68,7 +68,7 @@ class JobList:
         prefix = hex_field(query, "prefix", default="")
         return self._pages(prefix, int(cursor), only_troubled=query.get("attention") == "1")
 
-    async def _pages(self, prefix: bytes, offset: int, *, only_troubled: bool) -> AsyncGenerator[Row, None]:
+    async def _pages(self, prefix: bytes, offset: int, *, only_troubled: bool) -> AsyncGenerator[Row]:
         took_s = 0.0
         self._page_events.add(acted := asyncio.Event())
         self._live.open_list_count += 1

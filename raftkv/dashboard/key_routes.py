@@ -57,14 +57,14 @@ def hex_field(fields: Fields, name: str, default: str | None = None) -> bytes:
     """Return the bytes that the request's field `name` holds in hex. The field is required if there is no `default`."""
     try:
         return bytes.fromhex(fields[name] if default is None else fields.get(name, default))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(f"{name}: must be bytes in hex") from None
 
 
 def _value(fields: Fields) -> bytes:
     try:
         return base64.b64decode(fields["value"], validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError("value: must be bytes in base64") from None
 
 

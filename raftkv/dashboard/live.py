@@ -16,7 +16,6 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from raftkv.client import AsyncClient, ConfigError, RaftkvError
-from raftkv.common import time_limits
 from raftkv.dashboard import load, locality
 from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.local_faults import LocalFaults
@@ -77,7 +76,7 @@ class LiveCluster:
             # message.
             self._publish({"error": "The command has stopped monitoring the cluster."})
 
-    async def updates(self) -> AsyncGenerator[dict[str, Any], None]:
+    async def updates(self) -> AsyncGenerator[dict[str, Any]]:
         """Yield the sections that have changed since the previous update. A slow page skips frames."""
         frame: dict[str, Any] = {}
         self._page_events.add(has_frame := asyncio.Event())
@@ -175,5 +174,5 @@ class LiveCluster:
 async def wait_at_most(event: asyncio.Event, timeout_s: float | None) -> None:
     """Wait until the event is set or the time is up."""
     with contextlib.suppress(TimeoutError):
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             await event.wait()

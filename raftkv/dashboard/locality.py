@@ -23,7 +23,7 @@ def is_local(directory: Path, endpoints: Sequence[str]) -> bool:
     """
     try:
         nodes = ask_cluster(directory, "overview", timeout_s=TIMEOUT_S)["nodes"]
-    except (LocalClusterError, OSError):
+    except LocalClusterError, OSError:
         return False
     state_by_address = {node["client"]: node["process"] for node in nodes}
     for endpoint in endpoints:

@@ -130,7 +130,7 @@ class _LeaseTracker:
         return {"count": self.lease_count, "leases": leases, "locks": list(self._locks.values())}
 
 
-async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) -> AsyncGenerator[dict[str, Any], None]:
+async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) -> AsyncGenerator[dict[str, Any]]:
     """Yield the leases and locks now and whenever they change.
 
     `commit_index` returns the cluster's commit index. The list of leases is reread only after that index has changed.

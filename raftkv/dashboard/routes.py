@@ -61,7 +61,7 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
     async def revoke(body: Fields) -> dict[str, Any]:
         try:
             lease_id = int(body["lease"], 16)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ValueError("lease: must be a lease ID in hex") from None
         await live.client.revoke_lease(lease_id)
         return {}
@@ -124,7 +124,7 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
     ]
 
 
-async def _without_values(pages: AsyncGenerator[dict[str, Any], None]) -> AsyncGenerator[dict[str, Any], None]:
+async def _without_values(pages: AsyncGenerator[dict[str, Any]]) -> AsyncGenerator[dict[str, Any]]:
     async with contextlib.aclosing(pages):
         async for page in pages:
             yield page | {name: [row | {"value": None} for row in page[name]] for name in ("keys", "changes")}
@@ -172,7 +172,7 @@ class _Stream(Response):
     those in cleanup code. The `updates` generator could then not close its watch on the cluster.
     """
 
-    def __init__(self, updates: AsyncGenerator[dict[str, Any], None]) -> None:
+    def __init__(self, updates: AsyncGenerator[dict[str, Any]]) -> None:
         super().__init__()
         self._updates = updates
 

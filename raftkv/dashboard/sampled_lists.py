@@ -66,7 +66,7 @@ def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: s
     return request
 
 
-async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerator[JsonObject, None]:
+async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerator[JsonObject]:
     """Yield the requested page of keys, locks or leases whenever it changes. A slow consumer skips intermediate states.
 
     `live` holds the dashboard's connections to the cluster.
@@ -231,7 +231,7 @@ class _PageUpdater:
                 async for page in pages:
                     self._publish({**page, "next": "", "polled": True})
 
-    def _fallback(self) -> AsyncGenerator[JsonObject, None]:
+    def _fallback(self) -> AsyncGenerator[JsonObject]:
         if self._request.subject == SampleRequest.KEYS:
             return watched_keys.follow_keys(self._live.client, self._request.prefix)
         return polled_leases.follow_leases(self._live.client, lambda: self._live.view.commit_index)

@@ -67,7 +67,7 @@ class _KeyListing:
         return {"keys": rows, "count": self.count, "changes": list(self.changes), "sampled": has_skipped_changes}
 
 
-async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict[str, Any], None]:
+async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict[str, Any]]:
     """Yield the keys with this prefix and their latest changes. Yield again whenever the keys have changed."""
     listing = _KeyListing()
     has_skipped_changes = False

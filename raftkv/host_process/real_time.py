@@ -15,8 +15,6 @@ from collections.abc import Callable
 from importlib.machinery import BuiltinImporter
 from typing import Any, Final
 
-from raftkv.common import time_limits
-
 FROZEN_OFFSET_MIN_S: Final = 1e8
 """An event loop's clock counts as frozen if it differs from the real monotonic clock by more than this.
 
@@ -48,7 +46,7 @@ def is_frozen(loop: asyncio.AbstractEventLoop) -> bool:
 
 def timeout(seconds: float) -> contextlib.AbstractAsyncContextManager[object, None]:
     """Return a context manager like `asyncio.timeout` that expires even if a test has frozen the loop's clock."""
-    return _ThreadTimeout(seconds) if is_frozen(asyncio.get_running_loop()) else time_limits.timeout(seconds)
+    return _ThreadTimeout(seconds) if is_frozen(asyncio.get_running_loop()) else asyncio.timeout(seconds)
 
 
 class _ThreadTimeout:
@@ -56,7 +54,7 @@ class _ThreadTimeout:
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
-        self._scope = time_limits.timeout(None)
+        self._scope = asyncio.timeout(None)
         self._timer = threading.Timer(seconds, self._wake_loop)
         self._timer.daemon = True
         self._has_ended = False

@@ -101,8 +101,8 @@ class _Watch:
             self._users.add(user)
             if self.deadline is not None or signal.getsignal(signal.SIGTERM) not in (signal.SIG_DFL, _handle):
                 return
-            # Go on without a handler if it cannot be installed. Python 3.12 cannot start a thread in an `atexit`
-            # function, and a subinterpreter cannot handle signals.
+            # Go on without a handler if it cannot be installed. An interpreter that is finalizing cannot start a
+            # thread, and a subinterpreter cannot handle signals.
             with contextlib.suppress(RuntimeError, ValueError):
                 if not self._has_thread:
                     # Use `_thread`, because under gevent a `threading.Thread` that ends in a forked child prints a

@@ -46,7 +46,7 @@ class WakeupPipe:
             return True
         try:
             _swap(previous)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The owner of the previous descriptor has closed it, so the pipe can stay in its place.
             return True
         if missed := self.read():

@@ -315,7 +315,7 @@ class Scheduler(beat.Scheduler):
                     return
                 try:
                     self._serve(sender, producer, *each)
-                except (Closed, Unavailable, _BrokerLost):
+                except Closed, Unavailable, _BrokerLost:
                     raise
                 except Exception as error:
                     LOG.error(

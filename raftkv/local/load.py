@@ -14,8 +14,6 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Self
 
-from raftkv.common import time_limits
-
 if TYPE_CHECKING:
     from raftkv.client import AsyncClient
 
@@ -134,7 +132,7 @@ class Load:
     async def wait_writes(self, count: int, *, timeout_s: float = 10.0) -> None:
         """Wait until `count` more writes are acknowledged. Raise TimeoutError after `timeout_s`."""
         target_count = len(self.writes) + count
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             while len(self.writes) < target_count:
                 self._write_acknowledged.clear()
                 await self._write_acknowledged.wait()

@@ -76,7 +76,7 @@ def _read_events(node: str, path: Path, offset: int) -> Iterator[NodeLogEvent]:
         try:
             fields = json.loads(line)
             yield NodeLogEvent(_parse_timestamp(fields["ts"]), node, str(fields["event"]), fields)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             # Skip a line that was cut short when the node was killed, and output that is not JSON, such as a traceback.
             continue
 

@@ -142,7 +142,7 @@ def _candidates() -> list[int]:
     """Return the ports to choose from. Exclude the ephemeral range, unless that would leave fewer than 1000 ports."""
     try:
         low, high = (int(word) for word in _EPHEMERAL_RANGE.read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         low, high = _EPHEMERAL_DEFAULT
     non_ephemeral_ports = [port for port in range(_LOWEST_PORT, _HIGHEST_PORT) if not low <= port <= high]
     return non_ephemeral_ports if len(non_ephemeral_ports) >= 1000 else list(range(_LOWEST_PORT, _HIGHEST_PORT))

@@ -32,8 +32,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from raftkv.client.connections.host_checks import check_asyncio
-from raftkv.common import supervisor_record, time_limits
+from raftkv.common import supervisor_record
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.common.own_files import RANDOM_SUFFIX, private_file_opener, remove_if_empty, remove_tree
 from raftkv.common.stored_cluster import STATE_FILE, NodeSettings, NodeSpec
@@ -222,7 +221,6 @@ class AsyncLocalCluster:
             NotReady: the nodes did not agree on a leader in time.
             LocalClusterError: one of your files in the directory has a name that the new cluster needs.
         """
-        check_asyncio()
         for attempt in range(1, _PORT_ATTEMPTS + 1):
             is_new_cluster = self._prepare()
             try:
@@ -676,9 +674,9 @@ class AsyncLocalCluster:
         """Return whether the node accepts connections on its client port."""
         node = next(node for node in self.layout.nodes if node.name == name)
         try:
-            async with time_limits.timeout(1.0):
+            async with asyncio.timeout(1.0):
                 _, writer = await asyncio.open_connection(self._host, node.client_port)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return False
         writer.close()
         with contextlib.suppress(OSError):
@@ -940,7 +938,7 @@ def _is_of_another_supervisor(directory: Path, pid: int) -> bool:
     """
     try:
         layout, supervisor = layouts.read_state_file(directory)
-    except (LocalClusterError, OSError):
+    except LocalClusterError, OSError:
         return False
     return layout is not None and (supervisor or {}).get("pid") != pid
 

@@ -230,5 +230,5 @@ def conf_after_entry(conf: ConfState, entry: Entry) -> ConfState | None:
     """Return the conf state after applying `entry` to `conf`, or None if the change is malformed or not allowed."""
     try:
         return conf_after(conf, ConfChange.decode(entry.data))
-    except (ValueError, InvalidConfChange):
+    except ValueError, InvalidConfChange:
         return None

@@ -18,7 +18,7 @@ from raftkv.raft.types import EntryKind, HardState, Index, NodeId, Term
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
-# This alias exists for speed, because Python 3.11 looks up the members of an enum slowly.
+# This alias exists for speed, because Python looks up the members of an enum slowly.
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 
 

@@ -24,8 +24,7 @@ from time import time_ns
 from typing import Final, NamedTuple, Self
 
 from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
-from raftkv.client.for_recipes import cancel_on_caller_deadline, check_ttl, defers_repeats, no_deadline
-from raftkv.common import time_limits
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_ttl, no_deadline
 from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
@@ -139,7 +138,6 @@ class Ids(Named):
         ms, worker = divmod(upper_bits, 1 << WORKER_BITS)
         return IdParts((ms + self._epoch_ms) / 1000, worker, sequence)
 
-    @defers_repeats
     async def close(self) -> None:
         """Release the worker number and the unused part of its reservation. A later `next` claims a new number."""
         while self._reserve_task is not None and not self._reserve_task.done():
@@ -151,7 +149,7 @@ class Ids(Named):
                 # Shorten the reservation to the last millisecond used, and release the worker number, even if the
                 # caller's deadline has passed. If that fails, the number is released when the lease expires.
                 with no_deadline(), contextlib.suppress(RaftkvError, TimeoutError):
-                    async with time_limits.timeout(RELEASE_TIMEOUT_S):
+                    async with asyncio.timeout(RELEASE_TIMEOUT_S):
                         await ownership.write(_encode_reservation(self._last_ms, ownership), release=True)
             finally:
                 ownership.release_in_background()
@@ -209,7 +207,7 @@ class Ids(Named):
                 raise ConfigError("epoch", f"the time since the epoch does not fit in {TIME_BITS} bits (69 years)")
             try:
                 await ownership.write(_encode_reservation(until_ms, ownership))
-            except (LockLost, OutcomeUnknown):
+            except LockLost, OutcomeUnknown:
                 ownership.release_in_background()
             else:
                 self._reserved_ms = until_ms

@@ -72,7 +72,7 @@ class SocketAcceptor:
         for _ in range(self._accepts_per_iteration):
             try:
                 accepted, _ = self._socket.accept()
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError as error:
                 if error.errno not in _NO_RESOURCES:

@@ -891,7 +891,7 @@ class Connection(asyncio.Protocol):
                 return
             try:
                 self._transport.write_eof()
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 # The peer has already closed, but asyncio has not reported it yet.
                 self._transport.abort()
 

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import aiohappyeyeballs
 
-from raftkv.common import time_limits
 from raftkv.common.host_port import split_host_port
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
@@ -118,7 +117,7 @@ class _Attempt:
 
     async def __aenter__(self) -> Callable[[], None]:
         self._slow_timer = self._loop.call_later(self._timeout_s, self._report_slow)
-        self._timeout = await time_limits.timeout(self._limit_s).__aenter__()
+        self._timeout = await asyncio.timeout(self._limit_s).__aenter__()
         return self._next_step
 
     async def __aexit__(self, *details: Any) -> None:
@@ -244,10 +243,8 @@ async def _create_connection(
     except asyncio.CancelledError:
         # Abort the connection instead of closing `sock`, which a transport already owns. If we closed the socket, the
         # event loop would still be watching its descriptor when another socket reuses the number.
-        # In Python 3.11.2, a TLS transport that was closed twice raises `AttributeError` when it is aborted.
-        with contextlib.suppress(AttributeError):
-            # Do not wait for the server to confirm the TLS shutdown.
-            connection.abort(_ABANDONED)
+        # Do not wait for the server to confirm the TLS shutdown.
+        connection.abort(_ABANDONED)
         raise
     except Exception:
         # Closing the socket is safe, because either no transport was created or the transport has released the socket.

@@ -298,7 +298,7 @@ async def _read_single_request(call: Call) -> bytes:
     return request
 
 
-async def _send_all(responses: AsyncGenerator[Any, None], context: Context, serialize: Callable[[Any], bytes]) -> None:
+async def _send_all(responses: AsyncGenerator[Any], context: Context, serialize: Callable[[Any], bytes]) -> None:
     try:
         async for response in responses:
             await context.write(serialize(response))

@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftkv.common import time_limits
 from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, tls_error_text
 
 SETUP_TIMEOUT_S: Final = 30.0
@@ -91,7 +90,7 @@ async def open_accepted(accepted: socket.socket, tls: ServerTls | None, protocol
     detector = _ProtocolDetector(protocol_for, tls)
     tls_errors: list[ssl.SSLError] = []
     try:
-        async with time_limits.timeout(SETUP_TIMEOUT_S):
+        async with asyncio.timeout(SETUP_TIMEOUT_S):
             tls_arguments: dict[str, Any] = {}
             if tls is not None and await _begins_tls(accepted, tls):
                 tls_arguments["ssl"] = context = tls.context()

@@ -45,7 +45,7 @@ async def resolve_host(host: str) -> list[str]:
                 lookup.cancel()
                 del _lookups_in_flight[loop, host]
                 raise OSError(f"cannot resolve {host}: {error}") from error
-            # Python 3.12 cannot start a thread in an `atexit` function, so do the lookup in this thread.
+            # Python starts no thread once the interpreter is finalizing, so do the lookup in this thread.
             _look_up(loop, host, lookup)
     # Return a copy, because the callers share the lookup and each of them may modify its list.
     return (await shield(lookup)).copy()

@@ -25,7 +25,6 @@ from typing import Any, Final, Protocol
 import grpc
 from hyperframe.frame import DataFrame
 
-from raftkv.common import time_limits
 from raftkv.common.host_port import split_host_port
 from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.buffers import Buffers
@@ -228,7 +227,7 @@ class Server:
         if self._connections and grace_s:
             self._all_closed.clear()
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(grace_s):
+                async with asyncio.timeout(grace_s):
                     await self._all_closed.wait()
         self.close()
         for task in self._tasks:

@@ -171,7 +171,7 @@ def _read(path: Path) -> _Saved | None:
         born, watermark_born = fields["born"]
         inode, watermark_inode = fields.get("inodes", (0, 0))
         return _Saved(directory_identity, [*map(int, (born, watermark_born, inode, watermark_inode))])
-    except (FileNotFoundError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
+    except FileNotFoundError, ValueError, KeyError, TypeError, OverflowError, RecursionError:
         return None
     except OSError:
         if is_unreadable(path):

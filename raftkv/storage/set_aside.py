@@ -97,7 +97,7 @@ def _is_copy(evidence: Path) -> bool:
     try:
         facts = read_facts(evidence)
         return facts is not None and evidence.name != _evidence_name(facts)
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return False
 
 
@@ -121,7 +121,7 @@ def open_evidence(data_dir: Path) -> StateStore | None:
         # The tables must be hard-linked, because no disk space is reserved for a second copy of the state.
         copy_database(states[-1], scratch_dir, must_link=True)
         return StateStore.open(scratch_dir, create=False)
-    except (OSError, StoreUnusable):
+    except OSError, StoreUnusable:
         remove_folder(scratch_dir, DATABASE)
         return None
 
@@ -166,7 +166,7 @@ def read_facts(directory: Path) -> Mapping[str, Any] | None:
     """
     try:
         facts: Mapping[str, Any] = json.loads((directory / _MARKER_FILE).read_bytes())
-    except (FileNotFoundError, IsADirectoryError):
+    except FileNotFoundError, IsADirectoryError:
         return None
     return facts
 
@@ -277,7 +277,7 @@ def unreported(data_dir: Path) -> list[Path]:
 def _took_writes(preserved: Path) -> bool:
     try:
         return bool((read_facts(preserved) or {}).get("committed"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         # Assume that the directory holds lost writes, because an unreadable marker file must neither hide a loss nor
         # stop the node.
         return True

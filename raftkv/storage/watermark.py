@@ -105,7 +105,7 @@ class Watermark:
         try:
             with _reporting_bad_sectors(path):
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        except (FileNotFoundError, StoreDamaged):
+        except FileNotFoundError, StoreDamaged:
             return None
         try:
             for offset in (0, _SLOT_SPACING):

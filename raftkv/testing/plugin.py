@@ -47,7 +47,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 # pytest loads this plugin in every project that has installed raftkv, so the plugin uses only features that pytest 6.2
 # already has.
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport() -> Generator[None, Any, None]:
+def pytest_runtest_makereport() -> Generator[None, Any]:
     """Append the tail of every node's log to the report of a failed test."""
     outcome = yield
     if _clusters and outcome.excinfo is None and (report := outcome.get_result()).failed:

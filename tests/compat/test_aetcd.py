@@ -231,7 +231,7 @@ async def test_the_leaders_death(killable_cluster: Cluster, p: bytes) -> None:
             while True:
                 try:
                     await attempt()
-                except (aetcd.ClientError, TimeoutError):
+                except aetcd.ClientError, TimeoutError:
                     await asyncio.sleep(0.05)
                 else:
                     return

@@ -36,7 +36,7 @@ def look_up(name: str, port: int) -> set[str]:
     """The name's addresses, or else the response code. Empty while the server is down."""
     try:
         response = dns.query.tcp(dns.message.make_query(name, "A"), "127.0.0.1", port=port, timeout=10)
-    except (ConnectionError, dns.exception.Timeout):
+    except ConnectionError, dns.exception.Timeout:
         return set()
     return {str(record) for records in response.answer for record in records} or {dns.rcode.to_text(response.rcode())}
 

@@ -46,7 +46,7 @@ print("stopped")
 
 def build(directory: Path) -> None:
     root = directory / "root"
-    image.make_debian(root, "trixie", "docker.io,docker-cli,docker-buildx,docker-compose", "3.13")
+    image.make_debian(root, "forky", "docker.io,docker-cli,docker-buildx,docker-compose", "3.14")
     make_base_image(root / "base")
     image.check_out(root, OLD)
     image.install(root, NEW, "python3 -m venv /opt/raftkv/$VERSION && /opt/raftkv/$VERSION/bin/pip install .")
@@ -55,12 +55,12 @@ def build(directory: Path) -> None:
 
 
 def make_base_image(base: Path) -> None:
-    """Create the files that stand in for `python:3.13-slim`, which the guest cannot pull. Finished ones are reused."""
+    """Create the files that stand in for `python:3.14-slim`, which the guest cannot pull. Finished ones are reused."""
     if image.is_finished(base):
         return
-    image.unpack_debian(base, "trixie", "passwd,python3,python3-pip")
-    image.in_chroot(base, "rm -r /usr/lib/python3.13/EXTERNALLY-MANAGED /usr/share/{doc,info,locale,man}")
-    image.add_wheels(base, "3.13")
+    image.unpack_debian(base, "forky", "passwd,python3,python3-pip")
+    image.in_chroot(base, "rm -r /usr/lib/python3.14/EXTERNALLY-MANAGED /usr/share/{doc,info,locale,man}")
+    image.add_wheels(base, "3.14")
 
 
 def block(heading: str, number: int = 0) -> str:
@@ -118,7 +118,7 @@ def build_the_image(guest: Guest) -> None:
     guest.profile = f"cd ~/{NEW}; PATH=/opt/raftkv/{NEW}/bin:$PATH\n"
     guest.until("systemctl is-active docker")
     assert guest.run("ls /sys/class/net").split() == ["docker0", "lo"]
-    guest.run("tar c -C /base . | docker import -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' - python:3.13-slim")
+    guest.run("tar c -C /base . | docker import -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' - python:3.14-slim")
     guest.run(block("Docker image"))
 
 

@@ -34,7 +34,7 @@ with raftkv.Client(os.environ["RAFTKV_ENDPOINTS"], tls=tls, timeout=300) as clie
 
 def build(directory: Path) -> None:
     root = directory / "root"
-    image.make_debian(root, "bookworm", "iproute2,openssl,e2fsprogs", "3.11")
+    image.make_debian(root, "forky", "iproute2,openssl,e2fsprogs", "3.14")
     for version in (OLD, NEW):
         image.install(root, version, PAGE["Install a version"][0])
     image.make_disk(root, directory / "system.img")

@@ -88,6 +88,8 @@ def unpack(version: str, directory: Path) -> Release:
     # The commands of 0.2.0 to 0.4.0 need setproctitle to hide their arguments. They get a stub, because the real
     # package would also rename Celery's processes.
     (directory / "setproctitle.py").write_text("def setproctitle(title): pass\n")
+    # The first releases import plyvel, which has no wheel for today's Python. Its fork has the same API.
+    (directory / "plyvel.py").write_text("import sys, plyvel_next\nsys.modules[__name__] = plyvel_next\n")
     release = Release(directory)
     # This also compiles a node's modules once. Otherwise each of the first nodes would do it.
     shown = release.run("-c", "import raftkv.server.node; print(raftkv.__file__)")

@@ -50,7 +50,7 @@ class BackupDirectory:
         with contextlib.ExitStack() as stack:
             try:
                 self._lock(stack)
-            except (BlockingIOError, FileExistsError):
+            except BlockingIOError, FileExistsError:
                 raise click.ClickException(f"{self._path}: another backup is being saved there") from None
             for path in self._path.glob("*.part"):
                 if _NAME.fullmatch(path.stem) and is_plain_file(path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import functools
@@ -27,7 +28,6 @@ from raftkv.client.for_cli import (
     other_errors,
     prepare_stream,
 )
-from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.probes import PROBE_HEADERS
 
@@ -131,7 +131,7 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
     is enabled, only root may read the report.
     """
     try:
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             call = await prepare_stream(node.context, node.endpoint, timeout_s)
             asked_at = time.time()
             async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True), node.headers)) as reports:
@@ -143,7 +143,7 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
                     return dataclasses.replace(answer, facts=report.facts, clock_offset_s=offset_s)
     except AuthError:
         return dataclasses.replace(answer, are_facts_refused=True)
-    except (RaftkvError, TimeoutError):
+    except RaftkvError, TimeoutError:
         # `answer.facts` then stays unset, and `doctor` reports the node as `not_checked`.
         pass
     return answer

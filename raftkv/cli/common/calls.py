@@ -30,7 +30,6 @@ from raftkv.client.for_cli import (
     methods,
     resolve_endpoints,
 )
-from raftkv.common import time_limits
 from raftkv.common.early_interrupt import run_interruptibly
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 
@@ -111,7 +110,7 @@ class NodeClient:
         (self.endpoint,) = self.pool.endpoints
         try:
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(self._timeout_s):
+                async with asyncio.timeout(self._timeout_s):
                     while (state := self.endpoint.connectivity()) not in (READY, TRANSIENT_FAILURE):
                         await self.endpoint.wait_for_state_change(state)
             if not self.endpoint.is_ready():

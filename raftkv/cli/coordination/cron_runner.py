@@ -38,7 +38,6 @@ from raftkv.client import (
     Put,
     RaftkvError,
 )
-from raftkv.common import time_limits
 from raftkv.recipes import JobFailed, ScheduledRun, ScheduledTask
 from raftkv.recipes.for_cli import BACKOFF, ERROR_BYTES_MAX, JobKeys, call_after_each_run, schedule_of, spare_after_loss
 
@@ -262,7 +261,7 @@ class _Runner:
         loop.add_signal_handler(signal.SIGTSTP, say, "Warning: not suspended, because the command is running")
         try:
             try:
-                async with time_limits.timeout(self._limits.runtime_s):
+                async with asyncio.timeout(self._limits.runtime_s):
                     exit_code = await child.wait()
                     if exit_code == 128 + signal.SIGQUIT and signal.SIGQUIT in self._command_signals:
                         self._is_stopping = True

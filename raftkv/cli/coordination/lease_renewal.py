@@ -34,7 +34,6 @@ from raftkv.client.for_cli import (
     fault_from_rpc_error,
     methods,
 )
-from raftkv.common import time_limits
 from raftkv.common.cancelling import being_cancelled
 from raftkv.rpc.grpc_library import grpc
 
@@ -86,7 +85,7 @@ async def _renew(
     fault = NO_ANSWER
     address = None
     with contextlib.suppress(TimeoutError):
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             while True:
                 await pool.login.ensure_logged_in()
                 with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, retries.tried)) as attempt:
@@ -108,7 +107,7 @@ async def _renew(
 async def _renew_at(attempt: Attempt, lease_id: int, timeout_s: float) -> lease_pb2.LeaseKeepAliveResponse | Fault:
     call = attempt.endpoint.open_stream(methods.LEASE_KEEP_ALIVE, REQUIRE_LEADER + attempt.metadata)
     try:
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             # `write` raises `InvalidStateError` if the call has already ended. `read` then reports the reason.
             with contextlib.suppress(asyncio.InvalidStateError):
                 await call.write(lease_pb2.LeaseKeepAliveRequest(ID=lease_id))

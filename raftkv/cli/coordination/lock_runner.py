@@ -46,7 +46,6 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.for_cli import RoutingPurpose, context_of, methods, observe_holder
-from raftkv.common import time_limits
 
 # Exit codes of `lock` with a child command, following timeout(1).
 EXIT_TIMED_OUT = 124
@@ -145,7 +144,7 @@ async def _release(lock: Lock) -> None:
     """Release the lock, or print a warning if the cluster is unreachable. Raise LockLost if it was already lost."""
     lease_remaining_s = lock.remaining()
     try:
-        async with time_limits.timeout(RELEASE_TIMEOUT_S):
+        async with asyncio.timeout(RELEASE_TIMEOUT_S):
             await lock.release()
     except (Unavailable, OutcomeUnknown, TimeoutError) as error:
         reason = f": {error}" if isinstance(error, RaftkvError) else ""

@@ -177,7 +177,7 @@ def _send(batch: list[Entry], send: Callable[[list[Entry]], None]) -> None:
         return
     try:
         send(batch)
-    except (Unauthenticated, QuotaExceeded):
+    except Unauthenticated, QuotaExceeded:
         raise
     except InvalidRequest as error:
         if len(batch) == 1:

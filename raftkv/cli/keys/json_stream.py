@@ -119,7 +119,7 @@ class JsonStream:
                 if len(self._text) - self._position > _SHORT_CHARACTERS_MAX:
                     raise _TooLong from None
                 self._read_more()
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 raise BadInput(self.line, "a number is too long, or values are nested too deeply") from None
             else:
                 self._advance(end)

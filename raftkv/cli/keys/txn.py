@@ -290,7 +290,7 @@ def _unescape(match: re.Match[bytes]) -> bytes:
     if escape[:1] in (b"u", b"U") and len(escape) > 1:
         try:
             return chr(int(escape[1:], 16)).encode()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise click.UsageError(f"malformed escape: \\{escape.decode()} is not a Unicode character") from None
     if len(escape) == 3:  # three octal digits
         return bytes([int(escape, 8) & 255])

@@ -468,7 +468,7 @@ def format_log_line(line: str) -> str:
         timestamp = str(fields.pop("ts", fields.pop("timestamp", "")))
         level = str(fields.pop("level", "info"))
         event = str(fields.pop("event"))
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return line
     extra_fields = " ".join(f"{name}={value}" for name, value in fields.items())
     colour = {"warning": "yellow", "error": "red", "critical": "red"}.get(level)

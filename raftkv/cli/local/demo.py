@@ -69,7 +69,7 @@ def command(scenario: str | None, nodes: int, kill_count: int, base_port: int, s
         if scenario == "orders":
             return _run_orders(nodes, kill_count, base_port, stay)
         return run_until_signal(_demo(nodes, kill_count, base_port, stay or open_page, open_page))
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         # After SIGHUP, the terminal may be gone.
         with contextlib.suppress(OSError):
             click.echo("\nstopped: all nodes were shut down and their files removed", err=True)

@@ -18,7 +18,7 @@ def screen_size(stream: TextIO) -> os.terminal_size:
     """
     try:
         columns, lines = os.get_terminal_size(stream.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         columns = lines = sys.maxsize
     # A terminal on a serial line reports a size of 0, so assume 80 by 24.
     return os.terminal_size((columns or 80, lines or 24))

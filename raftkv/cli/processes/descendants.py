@@ -119,7 +119,7 @@ def list_pids() -> list[int] | None:
             # This /proc belongs to another PID namespace, so its pids are not valid in this process.
             return None
         return psutil.pids()
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return None
 
 
@@ -291,5 +291,5 @@ def _marks_in(variables: Mapping[str, str]) -> dict[str, str]:
 def _marks_of(process: psutil.Process | None) -> dict[str, str]:
     try:
         return {} if process is None else _marks_in(process.environ())
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return {}

@@ -180,7 +180,7 @@ def _runs(owner: Descendant) -> bool:
     try:
         process = owner.process
         return process is not None and process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return False
 
 

@@ -44,7 +44,6 @@ from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, to_sec
 from raftkv.client.results import Event, KeyValue, WatchBatch
 from raftkv.client.slips import UngrantedId
 from raftkv.client.txn import Guard
-from raftkv.common import time_limits
 from raftkv.host_process import ctrl_c
 
 P = ParamSpec("P")
@@ -224,13 +223,13 @@ class BlockingWatch(Block):
 
     async def _wait_for_events(self, timeout_s: float | None) -> bool:
         try:
-            async with time_limits.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await self._wrapped._wait_for_events()
         except TimeIsUp:
             # The caller's `with deadline(...)` block has expired. TimeIsUp is a TimeoutError, but it must not reach the
             # next clause: returning False would silently end `__iter__`.
             raise
-        except (TimeoutError, StopAsyncIteration):
+        except TimeoutError, StopAsyncIteration:
             return False
         return True
 

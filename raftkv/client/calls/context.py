@@ -12,7 +12,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.keys import Namespace
 from raftkv.client.options import Consistency
 
-# These enum members are cached because Python 3.11 looks them up slowly.
+# These enum members are cached because Python looks them up slowly.
 _READ: Final = RoutingPurpose.READ
 _STALE_READ: Final = RoutingPurpose.STALE_READ
 

@@ -11,7 +11,6 @@ import math
 from collections.abc import AsyncIterator
 
 from raftkv.client.errors import DeadlineExceeded
-from raftkv.common import time_limits
 
 
 class KeyMutex:
@@ -65,7 +64,7 @@ class KeyMutex:
                 waiting.reschedule(loop.time())
 
         timer = loop.call_later(timeout_s, expire_unless_moved)
-        async with time_limits.timeout(None) as waiting:
+        async with asyncio.timeout(None) as waiting:
             try:
                 await self._lock.acquire()
             finally:

@@ -74,7 +74,7 @@ class NodeCall:
 
     async def responses(
         self, method: Method[RequestT, ResponseT], request: RequestT, headers: Headers = ()
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         """Call a server-streaming method. After the first response, the call is never retried."""
         has_response = False
         # `prepare_stream` has already begun this call.

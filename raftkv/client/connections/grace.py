@@ -21,7 +21,6 @@ from typing import Any, Final, TypeVar, cast
 
 from raftkv.client.connections.tasks import is_background
 from raftkv.client.errors import Closed
-from raftkv.common import time_limits
 from raftkv.common.context_variables import own_variable, set_during_block
 
 AsyncMethodT = TypeVar("AsyncMethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -91,7 +90,7 @@ class Grace:
         """Reject new calls from now on, and wait until no call is in flight, but for at most `grace_s`."""
         idle = self._idle = self._idle or asyncio.Event()
         with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(grace_s):
+            async with asyncio.timeout(grace_s):
                 # A task whose call has ended may have begun a follow-up before this task runs again.
                 while self._calls:
                     idle.clear()

@@ -21,7 +21,6 @@ from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.pacing import TokenBucket
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS, Method, RequestT, ResponseT
-from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
 from raftkv.rpc.probes import PROBE_HEADERS
@@ -71,7 +70,7 @@ class LeaderSearch:
             )
             pause_s = timing.status_pause_s(retries, is_raftkv=view.is_raftkv)
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(pause_s if retries else None):
+                async with asyncio.timeout(pause_s if retries else None):
                     # Pause briefly, so that a burst of `ask_all` calls causes only one status request.
                     await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))
                     await requested.wait()
@@ -141,7 +140,7 @@ class LeaderSearch:
             self.ask_all()
             self._dial_all()
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(timing.HOLD_WRITES_S):
+                async with asyncio.timeout(timing.HOLD_WRITES_S):
                     while view.must_hold_writes():
                         await asyncio.sleep(timing.HANDOVER_S)
                         if view.must_hold_writes() and (healthy := list(filter(Endpoint.is_healthy, view.nodes))):

@@ -138,7 +138,7 @@ IGNORED_EVENTS: Final[Mapping[Phase, frozenset[LifecycleEvent]]] = {
     Phase.ENDED_IN_SHUTDOWN: frozenset({LifecycleEvent.END, LifecycleEvent.TICK, LifecycleEvent.CANCEL}),
 }
 
-# This tuple is built once, because Python 3.11 looks up enum members slowly, and `is_closed` is read on every release
+# This tuple is built once, because Python looks up enum members slowly, and `is_closed` is read on every release
 # of a lock.
 _CLOSED_STATES: Final = (Access.CLOSED, Access.GIVEN_UP)
 

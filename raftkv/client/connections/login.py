@@ -18,7 +18,6 @@ from typing import Final, Protocol, TypeAlias
 
 from raftkv.client.connections.tasks import Tasks
 from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
-from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
 
 TOKEN_HEADER: Final = "token"
@@ -121,7 +120,7 @@ class Login:
         while self.is_required:
             self._pool.ensure_open()
             try:
-                async with time_limits.timeout_at(deadline):
+                async with asyncio.timeout_at(deadline):
                     await self._start().wait()
             except TimeoutError:
                 raise self.timeout_error() from self._last_login_error

@@ -40,7 +40,6 @@ from raftkv.client.methods import (
     RequestT,
     ResponseT,
 )
-from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
 
@@ -128,7 +127,7 @@ class MemberTracker:
         quiet_checks = 0
         while self._discover != "none":
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(timing.MEMBERS_BACKOFF.pause_s(quiet_checks)):
+                async with asyncio.timeout(timing.MEMBERS_BACKOFF.pause_s(quiet_checks)):
                     await self._requested.wait()
                 await asyncio.sleep(timing.FAILOVER_PAUSE_S * RANDOM.uniform(0.6, 1.2))
             await self._pool.wait_until(self._is_urgent, timing.MEMBERS_SPREAD_S * RANDOM.random())

@@ -21,7 +21,6 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tasks import Tasks
 from raftkv.client.connections.watchdog import Watchdog, WatchdogPool
-from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import CONNECTING, IDLE, READY, SHUTDOWN, TRANSIENT_FAILURE
 from raftkv.rpc.dialing import NEXT_ADDRESS_DELAY_S
@@ -175,7 +174,7 @@ class ClusterMonitor:
                 await asyncio.sleep(NEXT_ADDRESS_DELAY_S / timing.HEAD_START_STEPS)
         lag_s = first.clock() - started_at - NEXT_ADDRESS_DELAY_S
         with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(timing.head_start_extension_s(lag_s)):
+            async with asyncio.timeout(timing.head_start_extension_s(lag_s)):
                 await first.wait_for_state_change(CONNECTING)
         pause_s = timing.stagger_s(first.clock() - started_at)
         await pool.wait_until(
@@ -225,7 +224,7 @@ class ClusterMonitor:
                     logged_level = level
                     LOG.log(level, "raftkv client: cannot connect to %s: %s", endpoint.label, endpoint.connect_error)
             try:
-                async with time_limits.timeout(
+                async with asyncio.timeout(
                     timing.spare_pause_s(failures, uses_tls=uses_tls) if state is IDLE else None
                 ):
                     await endpoint.wait_for_state_change(state)

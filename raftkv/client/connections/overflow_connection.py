@@ -16,7 +16,6 @@ from typing import Final
 from raftkv.client.connections import timing
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.health import KV_SERVICE, Health
-from raftkv.common import time_limits
 from raftkv.rpc.channel import READY, ChannelState
 
 PROBE_INTERVAL_S: Final = 1.0
@@ -71,7 +70,7 @@ async def _fails_probe(main: Endpoint, carrier: Endpoint) -> bool:
 async def _serves_within(carrier: Endpoint, timeout_s: float) -> bool | None:
     """Return whether the carrier's node serves requests, or None if no node has answered within `timeout_s`."""
     with contextlib.suppress(TimeoutError):
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             return await carrier.is_serving(KV_SERVICE, REQUIRE_LEADER)
     return None
 

@@ -43,7 +43,7 @@ from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.grace import Grace
-from raftkv.client.connections.host_checks import check_asyncio, check_grpcio
+from raftkv.client.connections.host_checks import check_grpcio
 from raftkv.client.connections.lifecycle import Access, Lifecycle, LifecycleEvent, Phase
 from raftkv.client.connections.local_cluster import report_other_server
 from raftkv.client.connections.login import Login
@@ -60,7 +60,6 @@ from raftkv.client.connections.shutdown_timing import CLOSE_WAIT_S
 from raftkv.client.connections.tasks import Tasks
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
-from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import Channel
 from raftkv.rpc.dialing import ClientTls
@@ -75,7 +74,7 @@ Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
 # hang. The client raises an error instead.
 _grpc_pid: int | None = None
 
-# This alias is faster than `Access.OPEN`, which every call needs. Python 3.11 looks up enum members slowly.
+# This alias is faster than `Access.OPEN`, which every call needs. Python looks up enum members slowly.
 _OPEN: Final = Access.OPEN
 
 
@@ -249,7 +248,6 @@ class Pool:
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         global _grpc_pid
-        check_asyncio()
         if self.settings.uses_grpcio:
             check_grpcio()
             _grpc_pid = os.getpid()
@@ -434,7 +432,7 @@ class Pool:
     async def _next_change(self, deadline: float | None) -> bool:
         self._waiters.append(waiter := asyncio.get_running_loop().create_future())
         try:
-            async with time_limits.timeout_at(deadline):
+            async with asyncio.timeout_at(deadline):
                 await waiter
         except TimeoutError:
             return False

@@ -224,7 +224,7 @@ async def _run(job: _Job) -> None:
             raise
         # Other tasks rely on work that `restarts`, and would wait for ever if it ended without a message.
         raise RuntimeError(f"the task {job.name!r} awaited something that was cancelled") from error
-    except (SystemExit, KeyboardInterrupt):
+    except SystemExit, KeyboardInterrupt:
         if not being_cancelled():
             raise
         # A signal handler raised this exception in a child task of a TaskGroup, and it has already stopped the event

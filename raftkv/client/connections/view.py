@@ -49,7 +49,7 @@ ROUND_TRIP_MAX_S: Final = 5.0
 UNSENT_WITHIN_S: Final = 10.0
 # A restored cluster takes its revision from the clock in microseconds, so its revision leaps by more than this.
 _LEAP_MIN: Final = 1_000_000
-# These aliases are faster, because Python 3.11 looks up enum members slowly.
+# These aliases are faster, because Python looks up enum members slowly.
 _UNKNOWN = ServerKind.UNKNOWN
 _RAFTKV = ServerKind.RAFTKV
 _ETCD = ServerKind.ETCD

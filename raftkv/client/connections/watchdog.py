@@ -25,7 +25,6 @@ from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.pacing import TokenBucket
 from raftkv.client.connections.view import ClusterView
-from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import READY
 from raftkv.rpc.grpc_library import rpc_errors
@@ -265,7 +264,7 @@ class Watchdog:
             await self._pool.token_bucket.spend(is_vital=True)
             started_at = fresh.clock()
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(timing.QUESTION_TIMEOUT_S):
+                async with asyncio.timeout(timing.QUESTION_TIMEOUT_S):
                     serves = await fresh.is_serving(KV_SERVICE, REQUIRE_LEADER)
                 if serves or (serves is not None and self._endpoint.suspect):
                     fresh.round_trip_s = fresh.clock() - started_at

@@ -55,7 +55,7 @@ class ExpiryLeases:
         task, lease = await self._lease(grant, timeout_s)
         try:
             return await write(lease)
-        except (LeaseNotFound, PermissionDenied):
+        except LeaseNotFound, PermissionDenied:
             if self._grant_task is task:
                 self._grant_task = None
         _, lease = await self._lease(grant, timeout_s)

@@ -16,7 +16,7 @@ class Interruption:
         assert task is not None
         self.task = task
         # The task may already have pending cancellation requests, because it may enter a block while it cleans up after
-        # a cancellation. Before Python 3.13, a failed TaskGroup also leaves a request behind.
+        # a cancellation.
         self._earlier_requests = task.cancelling()
         self._own_requests = 0
         self._is_stopped = False
@@ -27,8 +27,8 @@ class Interruption:
             return False
         loop = self.task.get_loop()
         if asyncio.current_task(loop) is self.task:
-            # Defer the cancellation, because the task is running now and may leave the block without awaiting. Before
-            # Python 3.13, an immediate cancellation would then hit the code after the block.
+            # Defer the cancellation, because the task is running now and may leave the block without awaiting. If the
+            # task has an earlier request, an immediate cancellation would then hit the code after the block.
             loop.call_soon(self.request, message)
         else:
             self._own_requests += 1

@@ -223,7 +223,7 @@ async def wait_for_change(context: ClientContext, prefix: bytes, kv: common_pb2.
 
 async def observe_holder(
     context: ClientContext, name: Text, first_timeout: TimeoutArg, timeout: TimeoutArg
-) -> AsyncGenerator[kv_pb2.RangeResponse, None]:
+) -> AsyncGenerator[kv_pb2.RangeResponse]:
     """Yield a response with the holder's key now, and whenever the holder or its value changes."""
     prefix = context.namespace.prefix + to_bytes(name, "name") + b"/"
     response = await _read_first(context, prefix, first_timeout)

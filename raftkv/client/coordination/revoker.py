@@ -158,7 +158,7 @@ class Revoker(Participant):
         pending.due_at = math.inf
         try:
             await pending.send()
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             pending.due_at = clock.now() + PAUSE_S
             return False
         except asyncio.CancelledError:

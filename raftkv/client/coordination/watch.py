@@ -25,7 +25,6 @@ from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidReq
 from raftkv.client.keys import Text, encoding_error
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.results import Event, WatchBatch
-from raftkv.common import time_limits
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -190,7 +189,7 @@ class Watch:
             timeout_s = math.inf if self._create_timeout_s is None else self._create_timeout_s
             queue.stream.ready_by = asyncio.get_running_loop().time() + timeout_s
         try:
-            async with pool.shutdown, time_limits.timeout(self._create_timeout_s):
+            async with pool.shutdown, asyncio.timeout(self._create_timeout_s):
                 # Wait until a node has created the watch, or the watch has ended.
                 await queue.ready.wait()
         except TimeoutError:

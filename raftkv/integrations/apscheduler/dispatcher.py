@@ -527,7 +527,7 @@ class Dispatcher:
     def _wake_scheduler(self) -> None:
         try:
             self._scheduler.wakeup()
-        except (RuntimeError, AttributeError):
+        except RuntimeError, AttributeError:
             # These errors mean that the scheduler's event loop no longer exists.
             self._is_stopping = True
 

@@ -45,7 +45,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     def of(cls, item: KeyValue | None) -> State:
         try:
             return cls() if item is None else msgspec.json.decode(item.value, type=cls)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             LOG.error("The key %r is damaged, and counts as a removed job", item and item.key)
             return cls()
 

@@ -120,7 +120,7 @@ class Canceller:
         self._tasks.clear()
 
     def _find_tasks(self) -> set[asyncio.Task[Any]]:
-        tasks = [task for task in asyncio.all_tasks() if self._mark in waits.context_of(task).get(_REQUESTS, ())]
+        tasks = [task for task in asyncio.all_tasks() if self._mark in task.get_context().get(_REQUESTS, ())]
         # Add the tasks that these tasks await. A cancellation reaches an awaited task even if it has a different
         # context.
         for task in tasks:

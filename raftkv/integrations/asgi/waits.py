@@ -12,7 +12,6 @@ import concurrent.futures
 import gc
 import inspect
 from collections.abc import Iterator
-from contextvars import Context
 from types import FrameType, GeneratorType
 from typing import Any, Final
 
@@ -21,12 +20,6 @@ from typing import Any, Final
 _WRAPPERS: Final = {"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"}
 _FUTURES: Final = (asyncio.Future, concurrent.futures.Future)
 _SAMPLE: Final = 100
-
-
-def context_of(task: asyncio.Task[Any]) -> Context:
-    """Return the task's `contextvars` context, even on Python 3.11, which lacks `Task.get_context`."""
-    found = [task.get_context()] if hasattr(task, "get_context") else gc.get_referents(task)
-    return next((each for each in (getattr(task, "_context", None), *found) if isinstance(each, Context)), Context())
 
 
 def module_of(task: asyncio.Task[Any]) -> str:
@@ -76,7 +69,7 @@ def executor_jobs(task: asyncio.Task[Any]) -> Iterator[concurrent.futures.Future
 
 def _candidates(value: Any) -> list[object]:
     """Return the objects in a local variable that may be futures: the value itself, or the items of a collection."""
-    # Since Python 3.13, `asyncio.as_completed` returns an object of this class.
+    # `asyncio.as_completed` returns an object of this class.
     if type(value).__name__ == "_AsCompletedIterator":
         value = value._todo
     if type(value) not in (list, set, tuple, dict):

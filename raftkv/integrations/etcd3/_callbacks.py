@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv import Client, Closed, Watch, WatchBatch
-from raftkv.common import time_limits
 from raftkv.integrations.etcd3.events import _response_of
 from raftkv.integrations.etcd3.exceptions import translated
 
@@ -174,7 +173,7 @@ class Callbacks:
                     return first, item
             self._changed.clear()
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(ASK_AGAIN_S if waiting else None):
+                async with asyncio.timeout(ASK_AGAIN_S if waiting else None):
                     await self._changed.wait()
         self._has_thread = False
         return None

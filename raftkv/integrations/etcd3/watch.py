@@ -145,5 +145,5 @@ def _close(watch: BlockingWatch) -> None:
         watch.__exit__(None, None, None)
 
 
-def _range_of(prefix: Text) -> dict[str, bytes]:
+def _range_of(prefix: Text) -> dict[str, Any]:
     return {"range_end": increment_last_byte(to_bytes(prefix))}

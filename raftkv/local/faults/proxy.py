@@ -15,7 +15,6 @@ import dataclasses
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Self
 
-from raftkv.common import time_limits
 from raftkv.common.host_port import join_host_port, split_host_port
 from raftkv.common.randomness import RANDOM
 from raftkv.local import ports
@@ -88,7 +87,7 @@ class ProxiedLink:
     async def _wait_for_change(self, deadline: float) -> bool:
         """Wait until the conditions change or `deadline` passes. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout_at(deadline):
+            async with asyncio.timeout_at(deadline):
                 return await self._changed.wait()
         return False
 

@@ -22,7 +22,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raftkv.common import time_limits
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.proxy import Conditions, Proxy
 
@@ -71,7 +70,7 @@ class ProxyProcess:
     async def _request(self, request: Any) -> list[int]:
         loop = asyncio.get_running_loop()
         try:
-            async with time_limits.timeout(_RESPONSE_TIMEOUT_S):
+            async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
                 self._pending_responses += 1
                 await loop.sock_sendall(self._socket, json.dumps(request).encode() + b"\n")
                 while self._receive_buffer.count(b"\n") < self._pending_responses:

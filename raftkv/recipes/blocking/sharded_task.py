@@ -14,7 +14,7 @@ from contextvars import copy_context
 from typing import Any, Self
 
 from raftkv.client import BlockingLock, Client, ConfigError, Duration, Lock, LockLost, RaftkvError, Text
-from raftkv.client.for_recipes import Wrapper, body_of
+from raftkv.client.for_recipes import Wrapper
 from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.blocking.task_lock import TaskLock
@@ -202,9 +202,8 @@ class ShardedTask(Wrapper):
                 await asyncio.wait([ended])
             except asyncio.CancelledError:
                 # A thread cannot be cancelled. Ask `work` to end, and keep waiting, so that the lock is not released
-                # before `work` has ended. Repeating the cancellation would have no effect.
+                # before `work` has ended.
                 hold.end(f"shard {shard!r} is being handed over")
-                body_of(lock).stop_repeats()
         error = ended.result()
         if error is None or (hold.has_aborted and isinstance(error, LockLost)):
             return

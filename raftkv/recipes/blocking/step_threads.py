@@ -35,8 +35,8 @@ class StepThreads:
     def __init__(self, title: str) -> None:
         self._title = title
         self._is_daemon = threading.current_thread().daemon
-        # Each thread has its own executor. On Python 3.11, a shared executor would count an idle thread for each failed
-        # attempt to start one, and would then run too few steps at a time for good.
+        # Each thread has its own executor. A shared executor would keep a step queued after it has failed to start a
+        # thread for it.
         self._executors: list[ThreadPoolExecutor] = []
         self._idle: list[ThreadPoolExecutor] = []
         self._running: set[asyncio.Future[object]] = set()

@@ -38,7 +38,7 @@ class ThreadJob(Generic[T]):
     def start_thread(self, name: str, *, daemon: bool) -> bool:
         """Run the job in a new thread. Return False instead if Python starts no more threads in this process.
 
-        For example, Python 3.12 starts none in an `atexit` function.
+        For example, Python starts none once the interpreter is finalizing.
 
         Raises:
             NoThread: the process cannot start another thread now. This job will never run.

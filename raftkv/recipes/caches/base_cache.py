@@ -44,12 +44,10 @@ from raftkv.client import (
 from raftkv.client.for_recipes import (
     cancel_on_caller_deadline,
     check_seconds,
-    defers_repeats,
     keep_open_during,
     no_deadline,
     to_bytes,
 )
-from raftkv.common import time_limits
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
@@ -146,7 +144,7 @@ class WriteBehind(Generic[V]):
     async def _flush_before_close(self) -> None:
         error: Exception | None
         try:
-            async with time_limits.timeout(CLOSE_TIMEOUT_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 with no_deadline():
                     error = await self._write_all()
         except TimeoutError:
@@ -615,7 +613,6 @@ class BaseCache(abc.ABC, Generic[V]):
             pending_writes=len(self._pending_writes.by_key),
         )
 
-    @defers_repeats
     async def close(self) -> None:
         """Flush buffered writes and stop the watch.
 

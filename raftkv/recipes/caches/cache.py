@@ -155,8 +155,8 @@ class Cache(BaseCache[V]):
         """Return the source's value and a cluster revision. The value includes all changes up to that revision."""
         # This is the highest revision that the client has seen.
         revision = self._client.revision
-        # A failed TaskGroup in the loader must not make this task look cancelled, because `load_timeout` would then
-        # raise CancelledError instead of TimeIsUp.
+        # A cancellation that the loader catches must not make this task look cancelled, because `load_timeout` would
+        # then raise CancelledError instead of TimeIsUp.
         return await call_in_own_task(lambda: _await_if_needed(self._load_value(key))), revision
 
     async def _set(self, raw_key: Text, value: V | None, value_size: int | None = None) -> None:

@@ -52,7 +52,7 @@ class FollowedKeys:
         return {item.key_text: item.decode(codec) for item in self.items.values()}
 
 
-async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:
+async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys]:
     """Yield the current state of some keys, and the new state after every change, until the client is closed.
 
     There is one state for each revision that changes the keys, so a transaction's writes arrive together. Revisions are
@@ -74,7 +74,7 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
             yield replace(state, items=dict(state.items))
 
 
-async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:
+async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys]:
     """Yield the same states as `follow`, but update one shared `items` dict in place instead of copying it.
 
     The cost of a change therefore does not grow with the number of keys.

@@ -38,8 +38,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import defers_repeats, to_bytes
-from raftkv.common import time_limits
+from raftkv.client.for_recipes import to_bytes
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.following import FollowedKeys, follow_in_place
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S, Recorder, until_answered, with_room
@@ -170,7 +169,6 @@ class JobGroup(Named):
         self._is_campaigning = True
         return self
 
-    @defers_repeats
     async def __aexit__(self, *_: object) -> None:
         try:
             await self._leave(reserve=False)
@@ -237,7 +235,7 @@ class JobGroup(Named):
 
     async def _caught_up(self) -> _Term | None:
         with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(WAIT_MAX_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while (term := self._term) and term.revision < term.written_revision:
                     self._advanced.clear()
                     await self._advanced.wait()
@@ -282,7 +280,7 @@ class JobGroup(Named):
 
         try:
             term.written_revision = await with_room(self._client, self._keys(job), lambda: _until_known(write))
-        except (ConditionFailed, LockLost):
+        except ConditionFailed, LockLost:
             # No attempt of the write can succeed from now on, but an earlier attempt may have succeeded. Read the key
             # to find out.
             item = await until_answered(lambda: self._client.get(key, serializable=False))

@@ -54,7 +54,7 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
         else:
             return False
         await client.commit(Branches(then=(delete,)))
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         # It is not known whether space was freed, so let the caller try its write again.
         return True
     except RaftkvError:
@@ -68,7 +68,7 @@ async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             await asyncio.sleep(RETRY_AFTER_OUTAGE_S)
 
 
@@ -202,9 +202,9 @@ class Recorder:
                 async with self._turns:
                     await self._write()
                 self._is_refused = False
-            except (LockLost, Closed):
+            except LockLost, Closed:
                 break
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(RETRY_AFTER_OUTAGE_S)
             except RaftkvError as error:
                 if not self._is_refused:

@@ -29,7 +29,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import defers_repeats, is_closing, is_known_lost, notice_shutdown, to_bytes
+from raftkv.client.for_recipes import is_closing, is_known_lost, notice_shutdown, to_bytes
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled, cancellation_count
 from raftkv.common.context_variables import copy_user_context
@@ -335,7 +335,6 @@ class LeaderTask(Named, Generic[T]):
         self._background.start(self._run(self._campaign_despite_errors))
         return self
 
-    @defers_repeats
     async def __aexit__(self, *_: object) -> None:
         background, self._background = self._background, None
         assert background is not None

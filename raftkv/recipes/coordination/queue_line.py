@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, Unavailable
-from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.recipes.support.failures import LOG, log_outages
 from raftkv.recipes.support.shared_leases import in_background
@@ -177,7 +176,7 @@ class ItemWait(Generic[T]):
     async def _read_until(self, deadline: Deadline, read: Awaitable[R]) -> R:
         try:
             with self._wait.contact.request():
-                async with time_limits.timeout(deadline.remaining()):
+                async with asyncio.timeout(deadline.remaining()):
                     return await read
         except (TimeoutError, Unavailable) as error:
             raise self._outage_error() from error

@@ -172,7 +172,7 @@ class Registry(Named):
             value = item.json()
             metadata = {str(name): str(text) for name, text in value["metadata"].items()}
             return Instance(service, id, str(value["address"]), metadata)
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             return None
 
 

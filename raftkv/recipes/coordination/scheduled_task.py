@@ -52,7 +52,6 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.for_recipes import body_of, check_seconds
-from raftkv.common import time_limits
 from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import ctrl_c
 from raftkv.recipes.coordination import job_records, owing, timetables
@@ -415,7 +414,7 @@ class Shift:
         ops = [undo, *self._recorder.removal_of_running()]
         # Writing `undo` also keeps a delayed request of `_claim` from taking effect afterwards.
         try:
-            async with time_limits.timeout(WAIT_MAX_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 await overwrite(self._client, [Key(undo.key)], ops, self._commit)
         except (RaftkvError, TimeoutError) as error:
             LOG.warning("raftkv schedule %r: a run that has not begun may be lost: %r", self._schedule.name, error)
@@ -471,7 +470,7 @@ class Shift:
             found = await self._until_response(
                 lambda: self._client.range(self._keys.control, prefix=True, serializable=False)
             )
-        except (LockLost, Closed):
+        except LockLost, Closed:
             raise
         except RaftkvError:
             # Continue even though the requests to pause or run the job cannot be read. For example, the user's role may
@@ -494,7 +493,7 @@ class Shift:
         while True:
             try:
                 return await call()
-            except (OutcomeUnknown, Unavailable):
+            except OutcomeUnknown, Unavailable:
                 self._failure_count += 1
                 self._leadership.check()
                 await asyncio.sleep(RETRY_DELAY_S)

@@ -25,7 +25,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote, unquote
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
-from raftkv.client.for_recipes import body_of, check_ttl, defers_repeats, to_bytes
+from raftkv.client.for_recipes import body_of, check_ttl, to_bytes
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import copy_user_context
 from raftkv.common.randomness import RANDOM
@@ -142,7 +142,6 @@ class ShardedTask(Named):
         self._background.start(self._run(copy_user_context(), is_background=True))
         return self
 
-    @defers_repeats
     async def __aexit__(self, *_: object) -> None:
         background, self._background = self._background, None
         assert background is not None
@@ -435,6 +434,6 @@ def _worker_in(value: bytes) -> str:
 def _decode_list(value: bytes) -> frozenset[str]:
     try:
         return frozenset(map(str, json.loads(value)["shards"]))
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         # Another client has overwritten the worker's list of shards with an invalid value.
         return frozenset()

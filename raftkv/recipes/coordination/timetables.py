@@ -152,7 +152,7 @@ def _fixed_offset(zone: tzinfo) -> timedelta | None:
     try:
         if (offset := zone.utcoffset(None)) is None:
             return None
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return None
     return offset if all(datetime(2026, month, 15, tzinfo=zone).utcoffset() == offset for month in (1, 7)) else None
 
@@ -164,7 +164,7 @@ def _zone(timezone: str | tzinfo) -> tzinfo:
         if offset := re.fullmatch(r"UTC([+-][0-9:]+)", timezone):
             return datetime.strptime(offset[1], "%z").tzinfo or UTC
         return ZoneInfo(timezone)
-    except (KeyError, ValueError, TypeError, OSError):
+    except KeyError, ValueError, TypeError, OSError:
         text = f"{timezone!r} is not a time zone such as 'Europe/Berlin', or the package tzdata is missing"
         raise ConfigError("timezone", text) from None
 

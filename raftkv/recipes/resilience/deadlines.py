@@ -19,7 +19,6 @@ from typing import Any, Final
 
 from raftkv.client import Duration
 from raftkv.client.for_recipes import DeadlineScope, TimeIsUp, check_seconds, current_scope, deadline_error
-from raftkv.common import time_limits
 from raftkv.recipes.resilience.wrapping import DualContextManager, FunctionT, wrap_in_context
 
 __all__ = ["DeadlineBlock", "TimeIsUp", "as_failure", "deadline", "raise_if_expired", "remaining_s", "time_left"]
@@ -133,7 +132,7 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
         # Tell the SDK's calls on this event loop that they need no timer of their own, because this block cancels them.
         self._cancelling_loop = asyncio.get_running_loop()
         timeout_s = remaining_s()
-        self._timer = time_limits.timeout(None if timeout_s == math.inf else timeout_s)
+        self._timer = asyncio.timeout(None if timeout_s == math.inf else timeout_s)
         await self._timer.__aenter__()
 
     async def __aexit__(

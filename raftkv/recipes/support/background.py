@@ -8,8 +8,6 @@ import contextvars
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from raftkv.common import time_limits
-
 T = TypeVar("T")
 RECHECK_S: Final = 0.05
 
@@ -51,8 +49,8 @@ class BackgroundTasks:
 async def call_in_own_task(function: Callable[[], Awaitable[T]], context: contextvars.Context | None = None) -> T:
     """Await `function()` in a task of its own, and return its result.
 
-    The function then cannot make `being_cancelled` true for the caller. Before Python 3.13, a TaskGroup in which a task
-    fails can leave a cancellation request on the task that owns it.
+    The function then cannot make `being_cancelled` true for the caller. If it cancels its own task and catches
+    that, the request stays on the task.
 
     The function runs in a copy of `context`, or else of the caller's context.
     """
@@ -81,5 +79,5 @@ async def call_in_own_task(function: Callable[[], Awaitable[T]], context: contex
 async def wait_until_set(event: asyncio.Event, timeout_s: float) -> None:
     """Return when `event` is set, or after `timeout_s` seconds. A timeout raises no error."""
     with contextlib.suppress(TimeoutError):
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -14,7 +14,6 @@ from typing import Final
 
 from raftkv.client import AsyncClient, DeadlineExceeded, RaftkvError, Text
 from raftkv.client.for_recipes import clock, known_outage
-from raftkv.common import time_limits
 from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.waiting import Deadline
@@ -137,7 +136,7 @@ class TimedWait:
 async def raise_after(timeout_s: float | None, make_error: Callable[[], Exception]) -> AsyncIterator[None]:
     """Cancel the block after `timeout_s`, and raise `make_error()`. A timeout of an SDK call propagates unchanged."""
     try:
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError as timeout:
         if timeout_s is None or isinstance(timeout, RaftkvError):

@@ -96,7 +96,7 @@ class Repeater:
                 (result, *_) = (await overwrite(client, [Key(marker)], (branches, *marks), commit)).results
             else:
                 result = await self._commit_flat(branches, marker, marks, commit)
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except OutcomeUnknown, asyncio.CancelledError:
             self._unknown_count += 1
             raise
         self._unknown_count = 0
@@ -145,7 +145,7 @@ async def commit_with_retries(
             return await client.commit(branches, guards=guards, timeout=write_timeout(client, attempt))
         except OutcomeUnknown as error:
             unknown_outcome = error
-        except (Unavailable, InvalidRequest):
+        except Unavailable, InvalidRequest:
             if unknown_outcome is None:
                 raise
             break

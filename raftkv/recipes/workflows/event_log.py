@@ -284,7 +284,7 @@ class EventLog(Named):
 
     async def read(
         self, *, after: int = 0, until: int | None = None, after_time: float | None = None
-    ) -> AsyncGenerator[LogEvent, None]:
+    ) -> AsyncGenerator[LogEvent]:
         """Yield the events after version `after`, up to and including `until` or the current end of the log.
 
         Args:
@@ -298,7 +298,7 @@ class EventLog(Named):
                 for event in self._events_in(page):
                     yield event
 
-    async def subscribe(self, *, after: int = 0, after_time: float | None = None) -> AsyncGenerator[LogEvent, None]:
+    async def subscribe(self, *, after: int = 0, after_time: float | None = None) -> AsyncGenerator[LogEvent]:
         """Yield past and future events after version `after`, in order and once each, until the client is closed.
 
         The subscription survives failures and compactions. It raises Unavailable only if its first request fails.
@@ -357,7 +357,7 @@ class EventLog(Named):
             LogEvent(version, time, data) for version, data in enumerate(events[after - preceding_version :], after + 1)
         ]
 
-    async def _read_pages(self, after: int, until: int | None, after_time: float | None) -> AsyncGenerator[Page, None]:
+    async def _read_pages(self, after: int, until: int | None, after_time: float | None) -> AsyncGenerator[Page]:
         """Yield the events of `read` in pages, one per range request."""
         _check_version("after", after)
         until = VERSION_MAX if until is None else _check_version("until", until)
@@ -366,7 +366,7 @@ class EventLog(Named):
             async for page in pages:
                 yield page
 
-    async def _pages_between(self, after: int, until: int, anchor: _Anchor | None = None) -> AsyncGenerator[Page, None]:
+    async def _pages_between(self, after: int, until: int, anchor: _Anchor | None = None) -> AsyncGenerator[Page]:
         """Yield the pages of events after version `after` up to version `until`, which must exist.
 
         Raise ConditionFailed if the batch in `anchor` is no longer stored, so that all pages come from the same log.
@@ -396,7 +396,7 @@ class EventLog(Named):
             after = page.until
             yield page
 
-    async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[Page, None]:
+    async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[Page]:
         _check_version("after", after)
         revision = 0
         anchor = _Anchor()

@@ -340,7 +340,7 @@ class Request:
         if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
             try:
                 await _wait_for(store_task)
-            except (TimeIsUp, asyncio.CancelledError):
+            except TimeIsUp, asyncio.CancelledError:
                 self._detach(store_task)
                 raise
         else:

@@ -90,7 +90,7 @@ class Evidence:
 
 def _differ(one: TermStart, other: TermStart) -> bool:
     """Return whether two logs disagree about the first entry of a term, or about the entry before it."""
-    return one.log_index != other.log_index or any(map(_contradict, one.marks, other.marks))
+    return one.log_index != other.log_index or any(map(_contradict, one.marks, other.marks, strict=False))
 
 
 def _contradict(one: EntryMark, other: EntryMark) -> bool:

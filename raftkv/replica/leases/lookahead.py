@@ -96,6 +96,6 @@ class Lookahead:
                     self._checkpoints |= {each.id: (entry.index, each.remaining_ms) for each in checkpoints.leases}
             elif kind == CommandKind.ALARM:
                 self._may_refuse_checkpoints |= AlarmRequest.FromString(payload).alarm != NOSPACE
-        except (MalformedCall, DecodeError):
+        except MalformedCall, DecodeError:
             # The command is malformed, so the state machine will reject it.
             return

@@ -123,7 +123,7 @@ class Tokens:
             user = auth.users.get(claims["username"])
             revision = int(claims["revision"])
             expires = float(claims["exp"])
-        except (jwt.PyJWTError, KeyError, TypeError, ValueError):
+        except jwt.PyJWTError, KeyError, TypeError, ValueError:
             return None
         if revision > auth.revision:
             raise TokenNewerThanState

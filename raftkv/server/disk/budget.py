@@ -25,7 +25,6 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.common import time_limits
 from raftkv.raft.room import SMALL_BACKLOG_BYTES, Capacity
 from raftkv.server.disk.long_reads import LongReads
 from raftkv.server.errors import NoRoom
@@ -173,7 +172,7 @@ class DiskBudget:
                 f"but {free_bytes} are free; free {-((free_bytes - needed_bytes) >> 20)} MiB or enlarge the disk"
             )
         try:
-            async with time_limits.timeout(None) as interrupt:
+            async with asyncio.timeout(None) as interrupt:
                 claim = _Claim(size_bytes, None if makes_room else interrupt, borrows or makes_room, self.is_shielded)
                 self._claims.add(claim)
                 try:

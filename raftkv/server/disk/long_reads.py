@@ -14,13 +14,13 @@ A read fails with RESOURCE_EXHAUSTED in three cases, the first two only once it 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import weakref
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.common import time_limits
 from raftkv.server.errors import NoRoom
 
 MEMTABLES_MAX: Final = 8
@@ -86,7 +86,7 @@ class LongReads:
             interrupt.reschedule(0.0)
 
         try:
-            async with time_limits.timeout(None) as interrupt:
+            async with asyncio.timeout(None) as interrupt:
                 read = self.add(purpose, preempt)
                 try:
                     yield

@@ -14,7 +14,6 @@ from collections.abc import Callable
 
 import structlog
 
-from raftkv.common import time_limits
 from raftkv.common.host_port import split_host_port
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
@@ -106,7 +105,7 @@ async def is_process_gone(address: str, has_stream: Callable[[], bool]) -> bool:
     """
     host, port = split_host_port(address)
     try:
-        async with time_limits.timeout(PROBE_MAX_S):
+        async with asyncio.timeout(PROBE_MAX_S):
             for pause_s in RETRY_PAUSES_S:
                 if await _is_refused(host, int(port)):
                     # The refusal might come from a firewall. A live process would keep its existing stream open, so

@@ -124,7 +124,7 @@ class HealthService:
             response += _field(1, _field(1, service.encode()) + _field(2, status))
         return response
 
-    async def Watch(self, request: HealthCheckRequest, context: Context) -> AsyncGenerator[HealthCheckResponse, None]:
+    async def Watch(self, request: HealthCheckRequest, context: Context) -> AsyncGenerator[HealthCheckResponse]:
         """Yield the current status and then every change, until the node stops."""
         await _check_name(request, context)
         if not self._watchers.allows(context.peer_host):

@@ -20,7 +20,6 @@ import msgspec
 from grpc import StatusCode
 
 from raftkv._pb.maintenance_pb2 import AlarmRequest
-from raftkv.common import time_limits
 from raftkv.rpc.buffers import STALLED_S, Buffers, ConnectionRoom
 from raftkv.rpc.call import PREFIX_BYTES, Call, CallStatus
 from raftkv.rpc.headers import percent_encoded
@@ -139,7 +138,7 @@ class Gateway:
     async def _read_unary_request(self, connection: HttpConnection, route: GatewayRoute) -> bytes:
         body = bytearray()
         try:
-            async with time_limits.timeout(BODY_TIMEOUT_S):
+            async with asyncio.timeout(BODY_TIMEOUT_S):
                 while part := await connection.read():
                     self._reserve_buffer(len(body), len(part))
                     body += part
@@ -172,7 +171,7 @@ class Gateway:
         deadline = None
         try:
             while has_more:
-                async with time_limits.timeout_at(deadline):
+                async with asyncio.timeout_at(deadline):
                     pending_bytes = pending_bytes or await connection.read()
                 # Decode in small slices, so that `text` never holds many messages.
                 slice_bytes = SMALL_MESSAGE_BYTES // 2

@@ -64,7 +64,7 @@ def parse(text: str, message_class: type[Message]) -> tuple[bytes, str]:
         # If no closing brace follows the error, the text may merely be incomplete, as in `{"prev_kv": tr`.
         error_class = InvalidJson if "}" in text[error.pos :] else IncompleteJson
         raise error_class(f"invalid JSON at character {error.pos}: {error.msg}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidJson("invalid JSON: a number is too long, or values are nested too deeply") from None
     valid_fields = {} if value is None else _validate_message(value, message_class.DESCRIPTOR, path="", depth=0)
     try:

@@ -36,7 +36,7 @@ class Http2Stream:
         headers = {name: value for name, value in call.headers.items() if not name.startswith(":")}
         try:
             request = HttpRequest(call.headers[":method"], call.headers[":path"], headers)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             self.respond(HTTPStatus.BAD_REQUEST, b"400 Bad Request: the request has no method or no valid URL\n")
             return
 

@@ -11,6 +11,7 @@ that its request had no effect.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -30,7 +31,6 @@ from raftkv._pb.cluster_pb2 import (
     MemberUpdateResponse,
 )
 from raftkv._pb.state_pb2 import MemberAttributes
-from raftkv.common import time_limits
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
@@ -110,7 +110,7 @@ class MemberChanges:
         async def locked_handler(request_bytes: bytes, deadline: float | None) -> bytes:
             lock = self._node.members.peer_urls_lock
             try:
-                async with time_limits.timeout_at(deadline):
+                async with asyncio.timeout_at(deadline):
                     await lock.acquire()
             except TimeoutError:
                 raise RequestTimeout(executed="no") from None

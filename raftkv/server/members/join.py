@@ -31,7 +31,6 @@ from raftkv._pb.cluster_pb2 import (
     MemberListRequest,
     MemberListResponse,
 )
-from raftkv.common import time_limits
 from raftkv.common.conditions import FIRST_START_HINT
 from raftkv.common.safe_messages import SafeToLog
 from raftkv.rpc.call import Call, CallStatus
@@ -351,7 +350,7 @@ async def call_node(dial: Dial, address: str, path: str, request: bytes) -> byte
     """
     connection = await dial(address, DIAL_TIMEOUT_S)
     try:
-        async with time_limits.timeout(CALL_TIMEOUT_S):
+        async with asyncio.timeout(CALL_TIMEOUT_S):
             call = connection.open(path, ())  # no metadata
             call.send(request)
             call.half_close()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 
-from raftkv.common import time_limits
 from raftkv.raft.core import Raft
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, Entry, NodeId
@@ -95,7 +94,7 @@ class Members:
         self._conf_changes.append((term, index, applied))
         self._schedule_turn()
         try:
-            async with time_limits.timeout_at(self._requests.effective_deadline(deadline)):
+            async with asyncio.timeout_at(self._requests.effective_deadline(deadline)):
                 was_applied = await applied
         except TimeoutError:
             raise RequestTimeout from None

@@ -14,7 +14,6 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from raftkv._pb.cluster_pb2 import MemberListResponse
-from raftkv.common import time_limits
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.dialing import Dial
@@ -57,7 +56,7 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
         timeout_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
         # `peers.metadata` identifies this node and its cluster to the leader.
         metadata = (*peers.metadata(leader), (_METHOD_HEADER, method), (_TIMEOUT_HEADER, str(timeout_ms)))
-        async with time_limits.timeout_at(deadline):
+        async with asyncio.timeout_at(deadline):
             call = connection.open(CHANGE_PATH, metadata)
             call.send(request)
             call.half_close()
@@ -87,10 +86,10 @@ async def cluster_id_at(dial: Dial, address: str, election_ms: int) -> int:
     `dial` opens a connection to an address.
     """
     try:
-        async with time_limits.timeout(2 * peer_limits(election_ms).ping_timeout_s):
+        async with asyncio.timeout(2 * peer_limits(election_ms).ping_timeout_s):
             response = await call_node(dial, address, MEMBERS_PATH, request=b"")
             return MemberListResponse.FromString(response).header.cluster_id
-    except (CallStatus, OSError, DecodeError):
+    except CallStatus, OSError, DecodeError:
         return 0
 
 

@@ -23,7 +23,6 @@ from typing import Final, Protocol
 import grpc
 
 from raftkv._pb.raft_pb2 import PeerBatch
-from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.raft.types import NodeId
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
@@ -197,7 +196,7 @@ class Link:
                 failures += 1
                 self._deprioritize(address)
                 with contextlib.suppress(TimeoutError):
-                    async with time_limits.timeout(RECONNECT_BACKOFF.pause_s(failures)):
+                    async with asyncio.timeout(RECONNECT_BACKOFF.pause_s(failures)):
                         await self.peer_is_up.wait()
             else:
                 if status.code in CONNECTION_LOST_CODES:

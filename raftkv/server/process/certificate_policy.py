@@ -107,7 +107,7 @@ class CertificatePolicy:
         expired list does not lock everybody out.
         """
         if self._revoked_serials:
-            chain = connection._sslobj.get_unverified_chain() or ()  # type: ignore[attr-defined]  # public in 3.13
+            chain = connection._sslobj.get_unverified_chain() or ()  # type: ignore[attr-defined]
             try:
                 certificates = [connection.getpeercert(), *(each.get_info() for each in chain)]
             except _DECODING_ERRORS:

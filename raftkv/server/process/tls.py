@@ -248,7 +248,7 @@ def _validities(setting: str, pem: bytes) -> list[_Validity]:
     try:
         certificates = x509.load_pem_x509_certificates(pem)
         return [_Validity(each.not_valid_before_utc, each.not_valid_after_utc) for each in certificates]
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ConfigError(setting, "the file contains a damaged or truncated certificate") from None
 
 

@@ -14,7 +14,6 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from raftkv._pb.cluster_pb2 import MemberListResponse
-from raftkv.common import time_limits
 from raftkv.common.safe_messages import SafeToLog
 from raftkv.replica.admission.damaged import DamagedMember
 from raftkv.replica.admission.lineage import Lineage
@@ -116,7 +115,7 @@ async def confirm(
     if not (addresses := dict.fromkeys([*known_peers, *config.peers.values(), *joined_at])):
         raise DataKept("this node knows no other member")
     try:
-        async with time_limits.timeout(WAIT_S + 2 * config.election_ms / 1000):
+        async with asyncio.timeout(WAIT_S + 2 * config.election_ms / 1000):
             at_client_ports = [ask(each, environment.dial_client_port, CLIENT_MEMBERS_PATH) for each in joined_at]
             (listed,) = await _first(1, [*map(ask, addresses), *at_client_ports])
             witnesses, needed = own.witnesses(listed)

@@ -130,7 +130,7 @@ def load_loss(directory: Path) -> LostWrites | None:
     """Return the result that `save_loss` has saved, or None if its file is missing or truncated."""
     try:
         return json_format.Parse((directory / _LOSS_FILE).read_text(), LostWrites())
-    except (OSError, ValueError, json_format.ParseError):
+    except OSError, ValueError, json_format.ParseError:
         return None
 
 

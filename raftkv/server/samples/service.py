@@ -53,7 +53,7 @@ class SampleService:
         )
         return Service(("raftkv.v1.Samples",), (follow,))
 
-    async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
+    async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes]:
         """Send samples until the client disconnects or loses its rights, or the node stops."""
         request = SampleRequest.FromString(raw)
         node = self._node
@@ -81,7 +81,7 @@ class SampleService:
                         stall_timer.cancel()
             has_restarted = True
 
-    def _run_sampler(self, request: SampleRequest, caller: Caller) -> Generator[Sample | float, None, None]:
+    def _run_sampler(self, request: SampleRequest, caller: Caller) -> Generator[Sample | float]:
         """Run a sampler, and yield each step of the stream: a sample to send, or a number of seconds to sleep.
 
         The generator counts towards `STREAMS_MAX` while it runs. It finishes when a snapshot replaces the state, when

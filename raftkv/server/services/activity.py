@@ -95,7 +95,7 @@ class ActivityService:
             (ServiceMethod("Follow", stream=self.follow, endless=True, inflight_limited=False, needs=Needs.NOTHING),),
         )
 
-    async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
+    async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes]:
         """Send reports until the client disconnects or the node stops. `raw` is a serialized FollowRequest."""
         interval_s = SLOW_INTERVAL_S if FollowRequest.FromString(raw).slow else INTERVAL_S
         loop = asyncio.get_running_loop()

@@ -130,7 +130,7 @@ class BackgroundReads:
             parts = finish(Encoder(LOOP_BYTES_MAX, LOOP_BYTES_MAX).encode(reader, lazy_response()), LOOP_COST_MAX)
             assert parts is not None, "all that is allowed is kept"
             return self._if_it_fits(b"".join(parts), context)
-        except (TooMuchWork, TooLarge):
+        except TooMuchWork, TooLarge:
             reader = self._view_reader()
         return await self._build(lazy_response(), context)
 
@@ -403,12 +403,12 @@ class BackgroundReads:
         reader = self._view_reader()
         try:
             finish_count(await self._run(reader.count(b"", None, reader.now)))
-        except (Stopping, Unreadable):
+        except Stopping, Unreadable:
             pass
         except (NodeFatal, StateDamaged) as error:
             self._node.exit_fatal(error)
 
-    async def stream(self, request: RangeRequest) -> AsyncGenerator[bytes, None]:
+    async def stream(self, request: RangeRequest) -> AsyncGenerator[bytes]:
         """Serve a range in chunks, all as of the same revision. Only the last chunk has a header, `more` and `count`.
 
         Raises:
@@ -493,7 +493,7 @@ class BackgroundReads:
             raise Stopping
 
 
-def _chunks(reader: Reader, request: RangeRequest) -> Generator[RangeResponse, None, None]:
+def _chunks(reader: Reader, request: RangeRequest) -> Generator[RangeResponse]:
     """Yield a range in chunks, in key order. Only the last chunk sets `header.revision`, `count` and `more`."""
     revision = reader.check_revision(request.revision)
     limit = max(0, request.limit)

@@ -132,7 +132,7 @@ class ElectionService:
             raise NobodyElected
         return self._leader_response(leader_kv, revision)
 
-    async def observe(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
+    async def observe(self, raw: bytes, context: Context) -> AsyncGenerator[bytes]:
         """Send the leader's key and value now, and again after every proclamation or leader change."""
         request = LeaderRequest.FromString(raw)
         caller = self._access.caller(context)
@@ -141,7 +141,7 @@ class ElectionService:
                 async for response in leaders:
                     yield response
 
-    async def _observe(self, caller: Caller, name: bytes, deadline: float | None) -> AsyncGenerator[bytes, None]:
+    async def _observe(self, caller: Caller, name: bytes, deadline: float | None) -> AsyncGenerator[bytes]:
         while True:
             leader_kv, revision = await self._queue.read_oldest(caller, name, deadline, wait_for_quorum=True)
             # The listener delivers key changes. It raises an error if the caller's read permission is revoked.

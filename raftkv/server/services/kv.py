@@ -101,7 +101,7 @@ class KVService:
             self._node.local_readers.on_read()
         caller.check_read(request.key, request.range_end)
 
-    async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
+    async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes]:
         """Read a range of any length in chunks. As in etcd, only key order is supported."""
         request = RangeRequest.FromString(raw)
         check_range(request, self._limits)

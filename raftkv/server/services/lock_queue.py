@@ -431,7 +431,7 @@ class LockQueue:
                 await self._propose(
                     Caller.for_node_itself(self._node), _withdraw_txn(key, written_revision), deadline=None
                 )
-            except (Refused, Stopping):
+            except Refused, Stopping:
                 # Give up. The key will be deleted when its lease expires.
                 return
             except RequestError:
@@ -547,7 +547,7 @@ class LockQueue:
             try:
                 await self._node.read_barrier(deadline)  # Raft's ReadIndex
                 return
-            except (RequestTimeout, NoLeader):
+            except RequestTimeout, NoLeader:
                 if not wait_for_quorum or (deadline is not None and loop.time() >= deadline):
                     raise
                 await asyncio.sleep(RETRY_S)

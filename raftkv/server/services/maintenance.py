@@ -243,7 +243,7 @@ class MaintenanceService:
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
-    async def snapshot(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
+    async def snapshot(self, raw: bytes, context: Context) -> AsyncGenerator[bytes]:
         """Stream a backup of the state in blobs. The final blob is the SHA-256 of all preceding ones."""
         request = SnapshotRequest.FromString(raw)
         node = self._node

@@ -115,7 +115,7 @@ class ServiceMethod:
 
     name: str
     call: Callable[[bytes, Context], Awaitable[Payload]] | None = None
-    stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]] | None = None
+    stream: Callable[[bytes, Context], AsyncGenerator[bytes]] | None = None
     bidi: Callable[[Stream], Awaitable[None]] | None = None
     endless: bool = False
     mutates: bool = False
@@ -287,13 +287,13 @@ class MethodRegistry:
     def _stream(
         self,
         method: ServiceMethod,
-        stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]],
+        stream: Callable[[bytes, Context], AsyncGenerator[bytes]],
         counts: MethodCounts,
-    ) -> Callable[[bytes, Context], AsyncGenerator[bytes, None]]:
+    ) -> Callable[[bytes, Context], AsyncGenerator[bytes]]:
         inflight = self._inflight_limit_for(method)
         rate_limiter = self._rate_limiter_for(method)
 
-        async def handle(request: bytes, context: Context) -> AsyncGenerator[bytes, None]:
+        async def handle(request: bytes, context: Context) -> AsyncGenerator[bytes]:
             counts.started += 1
             size = len(request)
             try:
@@ -322,7 +322,7 @@ class MethodRegistry:
                                     await rate_limiter.charge_and_throttle(caller, len(response))
                 finally:
                     inflight.leave(size)
-            except (asyncio.CancelledError, GeneratorExit):
+            except asyncio.CancelledError, GeneratorExit:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
             except Exception as error:  # noqa: BLE001

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.common import time_limits
 from raftkv.server.errors import Corrupt, NoSpace, RequestTimeout
 from raftkv.server.load.limits import Inflight, stored_results_max
 from raftkv.server.node_api import NodeApi
@@ -80,7 +79,7 @@ class StorageQuota:
         self._waiting_writes += 1
         self._waiting_bytes += size
         try:
-            async with time_limits.timeout(self._node.config.request_timeout_s), self._queue_lock:
+            async with asyncio.timeout(self._node.config.request_timeout_s), self._queue_lock:
                 self._check_alarms()
                 await self._node.space.alarm.check()
                 # Compact old revisions, to bring the state down to a size at which the write fits.

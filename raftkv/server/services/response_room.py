@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from raftkv.common import time_limits
 from raftkv.rpc.buffers import SMALL_BYTES_MAX, HeldBytes
 from raftkv.rpc.methods import Context
 from raftkv.server.errors import TooManyRequests
@@ -42,7 +42,7 @@ class ResponseRoom:
         async with contextlib.AsyncExitStack() as reservation:
             with self._waiting.hold("" if context is None else context.peer_host):
                 try:
-                    async with time_limits.timeout(WAIT_S_MAX):
+                    async with asyncio.timeout(WAIT_S_MAX):
                         if context is not None:
                             await context.room.wait()
                         cost = 1 if context is None else context.response_cost

@@ -17,7 +17,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
 
-from raftkv.common import time_limits
 from raftkv.rpc.buffers import Payload
 from raftkv.rpc.methods import Context
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
@@ -63,7 +62,7 @@ class Interrupt:
         if self.error is not None:
             raise self.error
         try:
-            async with time_limits.timeout(None) as self._timeout:
+            async with asyncio.timeout(None) as self._timeout:
                 yield
         except TimeoutError:
             if self.error is None:

@@ -92,9 +92,9 @@ def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
                 signing_key.public_key() if public_bytes is None else algorithm.prepare_key(as_utf8(public_bytes))
             )
         if algorithm.verify(b"", verifying_key, signature):
-            return signing_key, verifying_key
+            return jwt.Key.load(signing_key, method), jwt.Key.load(verifying_key, method)
     # A key of the wrong kind raises TypeError or AttributeError.
-    except (jwt.PyJWTError, ValueError, TypeError, AttributeError):
+    except jwt.PyJWTError, ValueError, TypeError, AttributeError:
         pass
     raise ConfigError(_SETTING_NAME, error_message)
 

@@ -28,7 +28,6 @@ from typing import Final
 import grpc
 
 from raftkv._pb import raft_pb2
-from raftkv.common import time_limits
 from raftkv.raft.types import Term
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.peers import codec
@@ -116,7 +115,7 @@ class OutgoingTransfer:
         self._call.send(message)
         self.sent_bytes += len(message)
         try:
-            async with time_limits.timeout(SILENCE_S):
+            async with asyncio.timeout(SILENCE_S):
                 await self._call.drain()
         except TimeoutError:
             raise SnapshotFailed(f"the receiver accepted no data for {SILENCE_S:g} s") from None
@@ -125,7 +124,7 @@ class OutgoingTransfer:
         """Return the next acknowledgement, skipping keepalives."""
         while True:
             try:
-                async with time_limits.timeout(SILENCE_S):
+                async with asyncio.timeout(SILENCE_S):
                     message = await self._call.read()
             except TimeoutError:
                 raise SnapshotFailed(f"the receiver did not respond for {SILENCE_S:g} s") from None

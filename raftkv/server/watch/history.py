@@ -294,7 +294,7 @@ class ChunkPlan:
                     break
             else:
                 last_revision = reader.revision
-        except (TooMuchWork, Unreadable):
+        except TooMuchWork, Unreadable:
             if not last_revision:
                 raise
         return HistoryChunk(last_revision, changes, size=matched_bytes + matched_count * EVENT_COST_BYTES)

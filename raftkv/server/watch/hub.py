@@ -389,7 +389,7 @@ class WatchHub:
                         is_unfiltered = not (watch.no_put or watch.no_delete)
                         if change_revision >= watch.next_revision and (is_unfiltered or watch.wants(event)):
                             changes_by_watch.setdefault(watch, []).append(change)
-        except (TooMuchWork, Unreadable):
+        except TooMuchWork, Unreadable:
             return False
         for watch, changes in changes_by_watch.items():
             self._deliver(watch, changes, revision)

@@ -58,7 +58,7 @@ def apply_group(batch: Batch, group: Group) -> Steps[list[Result]]:
         revision_before = overlay.revision
         try:
             result = yield from _apply_wrapped(batch, kind, payload)
-        except (DecodeError, MalformedCall):
+        except DecodeError, MalformedCall:
             result = batch.to_result(RefusalCode.MALFORMED)
         overlay.close_revision()
         if batch.counted_usage is not None:

@@ -1,4 +1,4 @@
-"""The part of plyvel's API that raftkv uses (typings/plyvel.pyi), on the system's LevelDB library.
+"""The part of plyvel's API that raftkv uses (typings/plyvel_next.pyi), on the system's LevelDB library.
 
 LevelDB requires that iterators are released before their database, and that nothing is used afterwards.
 Python finalizes objects in any order and in any thread. So a database's `_Handle` owns all of these pointers, and every

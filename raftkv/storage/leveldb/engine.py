@@ -388,7 +388,7 @@ def is_locked(path: Path) -> bool:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except FileNotFoundError:
         return False
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         # Only `BlockingIOError` and `PermissionError` count as a held lock. Returning True for other errors would make
         # callers skip their repairs of a database that may not be in use.
         return True

@@ -132,7 +132,7 @@ def oldest_needed_log(path: Path) -> int | None:
         number = 0
         for record in content.records:
             number = _log_number(record.payload) or number
-    except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
+    except FileNotFoundError, IsADirectoryError, ValueError, IndexError:
         # CURRENT or the manifest is missing or damaged, which LevelDB will report when it opens the database.
         return None
     return number
@@ -154,7 +154,7 @@ def read_manifest(path: Path) -> Manifest | None:
                     levels[number][table.number] = table
                 else:
                     levels[number].pop(table.number, None)
-    except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
+    except FileNotFoundError, IsADirectoryError, ValueError, IndexError:
         return None
     tables = [list(level.values()) for level in levels]
     return Manifest(tables, numbers[_EDIT_LOG_NUMBER], numbers[_EDIT_NEXT_FILE], numbers[_EDIT_LAST_SEQUENCE])
@@ -295,7 +295,7 @@ def repair_manifest(path: Path) -> None:
         for record in records:
             _apply_edit(levels, record.payload)
             log_number = _log_number(record.payload) or log_number
-    except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
+    except FileNotFoundError, IsADirectoryError, ValueError, IndexError:
         return
     # LevelDB starts to use a manifest only after writing a log number to it, so the edits that remain after the
     # truncation must include a log number.

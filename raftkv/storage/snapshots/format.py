@@ -191,7 +191,7 @@ class SnapshotParser:
                 raise SnapshotFailed("a block of the snapshot is damaged")
             records = _parse_block(payload)
             keys = [key for key, _ in records]
-            if (last_key is not None and keys[0] <= last_key) or any(map(operator.ge, keys, keys[1:])):
+            if (last_key is not None and keys[0] <= last_key) or any(map(operator.ge, keys, keys[1:], strict=False)):
                 raise SnapshotFailed("the snapshot's records are not in order")
             last_key = keys[-1]
             self.count += len(records)

@@ -49,7 +49,7 @@ async def put_surely(client: AsyncClient, key: str, value: str) -> None:
     while True:
         try:
             await client.put(key, value)
-        except (OutcomeUnknown, Unavailable):
+        except OutcomeUnknown, Unavailable:
             continue
         return
 

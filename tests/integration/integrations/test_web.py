@@ -84,7 +84,7 @@ def uvicorn(folder, workers, **variables):
                 connection.request("POST", path, json.dumps({"order": key, "cents": cents}), headers)
                 with connection.getresponse() as response:
                     return response.status, response.read()
-            except (ConnectionError, http.client.IncompleteRead):
+            except ConnectionError, http.client.IncompleteRead:
                 return 0, b""
 
     try:

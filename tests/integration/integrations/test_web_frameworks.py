@@ -111,17 +111,23 @@ FRAMEWORKS = [django, quart, litestar, fastapi, fastapi_with_middleware]
 
 
 async def post(app, path, has_gone=None):
-    """Return the status and the body. The caller disconnects once `has_gone()` is true."""
+    """Return the status and the body. The caller disconnects once `has_gone()` is true.
+
+    As ASGI requires, `receive` also reports a disconnect once the response is complete. Quart waits for that.
+    """
     sent, unread = [], [{"type": "http.request", "body": b""}]
+    is_complete = asyncio.Event()
 
     async def receive():
         if unread:
             return unread.pop()
-        await (eventually(has_gone) if has_gone else asyncio.Event().wait())
+        await (eventually(has_gone) if has_gone else is_complete.wait())
         return {"type": "http.disconnect"}
 
     async def send(message):
         sent.append(message)
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            is_complete.set()
 
     scope = {"type": "http", "asgi": {"spec_version": "2.3"}, "http_version": "1.1", "scheme": "http", "method": "POST"}
     scope |= {"path": path, "raw_path": path.encode(), "query_string": b"", "extensions": {}}

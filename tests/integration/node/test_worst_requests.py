@@ -343,6 +343,7 @@ WORST: dict[str, list[Callable[[FilledCluster, str], None]]] = {
     "Auth/RoleRevokePermission": [as_root(role="long", key=LONG)],
     "Auth/RoleDelete": [as_root("ROLE_NOT_FOUND", role=NAME)],
     "Health/Check": [Request({"service": NAME}, "INVALID_ARGUMENT", user=""), long_queries],
+    "Health/List": [padded(user="")],
     "Health/Watch": [Request({"service": NAME}, "INVALID_ARGUMENT", user="")],
     "ServerReflection/ServerReflectionInfo": [Request({"file_containing_symbol": NAME}, user="")],
     "KV/DeleteRange": [Request({**BIG, "prev_kv": True}, as_json=False)],

@@ -100,7 +100,7 @@ async def test_jobs_are_done_once_while_a_member_dies(
                 async with Queue(mine, "q").take(ttl=TTL_S, timeout=2) as job:
                     await asyncio.sleep(0.1)
                     await job.done(Put(f"done/{job.item.text}", "x"))
-            except (OutcomeUnknown, Unavailable, LockLost):
+            except OutcomeUnknown, Unavailable, LockLost:
                 # LockTimeout is among these errors. After any of them, an unfinished job is still in the queue.
                 continue
 

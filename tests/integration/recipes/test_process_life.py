@@ -189,7 +189,7 @@ def test_a_forked_child_holds_nothing_and_releases_nothing(start: Start) -> None
 
 @pytest.mark.parametrize("has_threads", [True, False])
 def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: bool) -> None:
-    """`last_words` uses the client and a cache while the process exits. Python 3.12 starts no thread at that time.
+    """`last_words` uses the client and a cache while the process exits. Python may start no thread at that time.
 
     A blocking client normally runs its event loop in a thread, which its first call starts. With `has_threads`,
     `connect` starts that thread before the exit. Without, the first call comes too late to start it, so the loop and
@@ -201,7 +201,7 @@ def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: b
 
         @atexit.register
         def last_words():
-            if not {has_threads}:  # as in Python 3.12
+            if not {has_threads}:  # as in an interpreter that is finalizing
                 threading.Thread.start = refuse
             client.put("k", "v")
             print(Cache(client, "c", str.upper).get("k"))
@@ -553,7 +553,8 @@ def test_the_wakeup_descriptor_is_used_only_while_it_is_free(start: Start) -> No
     """The program prints who has the wake-up descriptor during and after each of three `once` calls.
 
     In the first call raftkv takes it, and a forked child has neither it nor the handler. In the second, the application
-    takes it over and keeps it. In the third, raftkv leaves the application's descriptor alone.
+    takes it over and keeps it. In the third, raftkv leaves the application's descriptor alone, and only
+    asyncio unsets it in the forked child.
     """
     worker = start("""
         def descriptor():
@@ -578,7 +579,7 @@ def test_the_wakeup_descriptor_is_used_only_while_it_is_free(start: Start) -> No
             print(descriptor())
         """)
     printed, complaints = worker.communicate(timeout=100)
-    assert printed == "raftkv\nnone True\nnone\n" + "raftkv\nown\n" + "own\nown True\nown\n"
+    assert printed == "raftkv\nnone True\nnone\n" + "raftkv\nown\n" + "own\nnone True\nown\n"
     assert complaints == ""
 
 

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from raftkv import Client, PermissionDenied
-from raftkv.client import python311
 from raftkv.local import LocalCluster
 from raftkv.recipes.blocking import ShardedTask
 from tests.support.etcd_user import url
@@ -107,13 +106,8 @@ def test_a_user_needs_only_the_prefix_of_the_task():
                 ShardedTask(client, "other", 4, wait).run()
 
 
-def test_a_thread_that_cleans_up_within_the_ttl_of_its_lost_shard_is_not_reported(raftkv_client, monkeypatch, caplog):
-    """The cleanup takes 1 s, which is well within the TTL.
-
-    On Python 3.11, the SDK cancels a lost block again after `REPEAT_AFTER_S`, and then logs that it runs without its
-    lock. That must not apply to a thread, which cannot be cancelled.
-    """
-    monkeypatch.setattr(python311, "REPEAT_AFTER_S", 0.2)
+def test_a_thread_that_cleans_up_within_the_ttl_of_its_lost_shard_is_not_reported(raftkv_client, caplog):
+    """The cleanup takes 1 s, which is well within the TTL."""
     has_cleaned_up = threading.Event()
 
     def work(_, hold):

@@ -138,8 +138,7 @@ def handler_cancels_all():
 
 
 async def start_eagerly():
-    # Eager tasks exist from Python 3.12 on.
-    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
     await start()
 
 

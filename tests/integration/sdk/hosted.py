@@ -84,6 +84,6 @@ with LocalCluster(5) as cluster, request_span():
     blocking(cluster)
     asyncio.run(with_asyncio(cluster))
     # The SDK must not draw from the application's seeded generator. The agents may draw from it themselves.
-    if HOST in ("plain", "eager"):
+    if HOST == "eager":
         assert random.random() == random.Random(1).random()
 print("the program has worked")

@@ -201,20 +201,12 @@ for name in [name for name in sys.modules if name.partition(".")[0] in ("asyncio
     del sys.modules[name]
 import raftkv
 from raftkv.local import LocalCluster
-try:
-    with raftkv.Client(URL) if sys.argv[1] == "client" else LocalCluster(1) as started:
-        print(started.get("key") if sys.argv[1] == "client" else None)
-except raftkv.ConfigError as error:
-    print(error)
+with raftkv.Client(URL) if sys.argv[1] == "client" else LocalCluster(1) as started:
+    print(started.get("key") if sys.argv[1] == "client" else None)
 """
 
 
 @pytest.mark.parametrize("what", ["client", "cluster"])
-def test_an_asyncio_that_was_imported_twice_is_refused_where_it_is_broken(run, what):
-    """The program unloads asyncio, as ddtrace does. Before Python 3.12 that breaks it, and the error names a remedy.
-
-    On later versions asyncio still works, so nothing may be refused. The program then prints None, after it has read a
-    missing key or started a cluster.
-    """
-    expected = "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE=0" if sys.version_info < (3, 12) else "None"
-    assert expected in run(REIMPORT, what)
+def test_an_asyncio_that_was_imported_twice_works(run, what):
+    """The program unloads asyncio, as ddtrace does. It prints None after it has read a missing key or started nodes."""
+    assert run(REIMPORT, what) == "None\n"

@@ -34,9 +34,8 @@ def lines_of(*command):
     return done.stdout.splitlines()
 
 
-def test_with_eager_tasks_where_python_has_them_and_a_seed():
-    host = "eager" if sys.version_info >= (3, 12) else "plain"
-    assert lines_of(sys.executable, PROGRAM, host) == ["the program has worked"]
+def test_with_eager_tasks_and_a_seed():
+    assert lines_of(sys.executable, PROGRAM, "eager") == ["the program has worked"]
 
 
 @pytest.mark.full

@@ -18,8 +18,6 @@ from raftkv import AsyncClient, Branches, LockLost
 from raftkv.client.connections.overflow import Overflow
 from raftkv.client.coordination.keepalive import LeaseKeepAlive
 from raftkv.client.coordination.watch_stream import WatchStream
-from raftkv.common.cancelling import being_cancelled
-from raftkv.common.shield import shield
 from raftkv.recipes import Semaphore
 from raftkv.recipes.coordination import following, leader_task, queue, queue_line, registry
 from raftkv.recipes.coordination.leader_task import CampaignPolicy
@@ -29,30 +27,6 @@ from raftkv.recipes.support.ownership import Ownership
 from raftkv.recipes.workflows.saga import saga
 
 # Recovery
-
-
-def renewals_stop_if_the_last_lease_ends_as_its_stream_fails(patch: pytest.MonkeyPatch) -> None:
-    """The client stops renewing leases for good if its last lease ends while the keepalive stream fails.
-
-    Before Python 3.13, the stream's task looks cancelled in that case. The mutant then ends the task without a result.
-    """
-
-    async def run_stream(self: LeaseKeepAlive, attempt: Any) -> Any:
-        ended = asyncio.get_running_loop().create_future()
-
-        def set_result(fault: Any) -> None:
-            if being_cancelled():
-                raise asyncio.CancelledError
-            ended.set_result(fault)
-
-        result = SimpleNamespace(done=ended.done, set_result=set_result)
-        self._pool.tasks.spawn(partial(self._renew_via, attempt, result), "lease stream")
-        self._is_sending = True
-        fault = await shield(ended)
-        self._is_sending = False
-        return fault
-
-    patch.setattr(LeaseKeepAlive, "_run_stream", run_stream)
 
 
 def waiters_fill_the_connection_to_a_proxy(patch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,6 @@ task or lease outlives its client).
 """
 
 import hashlib
-import sys
 from collections import Counter
 
 import pytest
@@ -80,12 +79,6 @@ def test_a_seed_determines_the_run_in_any_process_and_after_any_other_run():
 # Each row has a function that patches a bug into raftkv, the first seed that finds the bug, and words from the first
 # line of that seed's failure.
 MUTANTS = (
-    pytest.param(
-        mutants.renewals_stop_if_the_last_lease_ends_as_its_stream_fails,
-        5,
-        "no renewal was confirmed",
-        marks=pytest.mark.skipif(sys.version_info >= (3, 13), reason="the bug needs a flaw of TaskGroup before 3.13"),
-    ),
     (mutants.waiters_fill_the_connection_to_a_proxy, 1, "recovery"),
     (mutants.a_background_leader_ends_if_its_work_returns_after_a_loss, 12, "recovery"),
     (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, 13, "recovery"),

@@ -18,7 +18,6 @@ from typing import Any
 
 from grpc import StatusCode
 
-from raftkv.common import time_limits
 from raftkv.rpc.buffers import ConnectionRoom
 from raftkv.rpc.call import OK, CallStatus
 from raftkv.rpc.server import Server
@@ -128,7 +127,7 @@ class Network:
             near.transmit(lambda: accept(found[1]) if self._server_at(address) == found else near.sever())
 
     async def dial(self, address: str, timeout_s: float) -> Any:
-        async with time_limits.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             await self._reach(address)
         return Connection(self, address)
 

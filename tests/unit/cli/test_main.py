@@ -27,7 +27,7 @@ HEAVY = (
     "asyncio",
     "rich",
     "structlog",
-    "plyvel",
+    "plyvel_next",
     "raftkv.client",
     "raftkv.server",
     "raftkv._pb",

@@ -37,7 +37,7 @@ def cancelled_future():
 async def test_renewals_resume_after_the_last_lock_was_released_as_its_node_died(virtual, turns):
     """The release ends the renewal stream, and the stream fails within a few iterations of the event loop.
 
-    If both happen in one iteration, a TaskGroup of Python 3.11 and 3.12 makes the stream's task look cancelled.
+    Both may happen in one iteration of the event loop.
     """
     [node] = await virtual.start(1)
     async with virtual.client(timeout=30) as client:

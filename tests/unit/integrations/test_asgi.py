@@ -10,7 +10,6 @@ cancelled that many seconds after its caller has gone, and again at that interva
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import itertools
 import json
 import sys
@@ -508,7 +507,7 @@ async def test_a_task_that_survives_the_cancellation_keeps_the_key(virtual, shop
 
 
 @pytest.mark.parametrize(
-    ("name", "broken"), [("context_of", lambda _: contextvars.Context()), ("future_of", lambda task: task._renamed)]
+    ("name", "broken"), [("module_of", lambda _: "raftkv.rpc.client"), ("future_of", lambda task: task._renamed)]
 )
 async def test_a_handler_that_cannot_be_inspected_is_not_cancelled(virtual, shop, monkeypatch, caplog, name, broken):
     """The middleware reads private parts of asyncio to see what a task waits for. `broken` makes that fail."""

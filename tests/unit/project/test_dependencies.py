@@ -16,11 +16,10 @@ REQUIREMENTS = [
 SHARED_NAMES = {
     "google": "protobuf",
     "opentelemetry": "opentelemetry-api",
-    "plyvel": "plyvel",
     "plyvel_next": "plyvel-next",
 }
-# docs/operate/monitoring.md uses the first, the second is imported as plyvel, and zoneinfo imports the third.
-NOT_IMPORTED = {"opentelemetry-sdk", "plyvel-ci", "tzdata"}
+# docs/operate/monitoring.md uses the first, and zoneinfo imports the second.
+NOT_IMPORTED = {"opentelemetry-sdk", "tzdata"}
 # Only adapters may import these packages, and they need not be installed.
 HOSTS = {"apscheduler", "celery", "kombu", "torch"}
 

@@ -46,17 +46,17 @@ def chosen_among(folder, **versions):
 @pytest.mark.parametrize(
     ("versions", "expected"),
     [
-        ({"python3": (15, ""), "python3_15": (15, ""), "python3_11": (11, "")}, ["python3.11", "python3"]),
-        ({"python3": (9, ""), "python3_11": (11, ""), "python3_13": (13, "")}, ["python3.13", "python3.11"]),
-        ({"python3": (12, ""), "python3_14": (14, "")}, ["python3", "python3.14"]),
+        ({"python3": (15, ""), "python3_15": (15, ""), "python3_14": (14, "")}, ["python3.14", "python3"]),
+        ({"python3": (11, ""), "python3_15": (15, ""), "python3_16": (16, "")}, ["python3.16", "python3.15"]),
+        ({"python3": (15, ""), "python3_16": (16, "")}, ["python3", "python3.16"]),
         ({"python3": (14, "t"), "python3_16": (16, "")}, ["python3.16", "python3"]),
-        ({"python3": (10, "")}, []),
+        ({"python3": (13, "")}, []),
     ],
 )
 def test_an_interpreter_for_which_wheels_suffice_comes_first(tmp_path, versions, expected):
     """`versions` maps a program to its minor version and ABI flags, where "t" is a free-threaded build.
 
-    Versions 3.11 to 3.14 come first, then later ones, and then free-threaded ones. Older ones are left out. Within a
+    Version 3.14 comes first, then later ones, and then free-threaded ones. Older ones are left out. Within a
     rank, `python3` precedes the newest. Two names for the same interpreter count once.
     """
     assert chosen_among(tmp_path, **versions) == expected
@@ -65,7 +65,7 @@ def test_an_interpreter_for_which_wheels_suffice_comes_first(tmp_path, versions,
 def test_an_environment_keeps_only_an_interpreter_that_was_named(tmp_path):
     """An environment follows the interpreter on PATH, unless PYTHON has once named one that still exists.
 
-    The gate names one. If scripts/test went back to that on PATH, each would make .venv anew after the other.
+    If a later run went back to the one on PATH, each of the two would make .venv anew after the other.
     """
 
     def made_with(on_path, named=""):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 import sysconfig
 from pathlib import Path
 from typing import Any
@@ -90,7 +89,8 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     """systemd requires the program to exist, so the units are checked with a temporary folder mounted at /opt."""
     program = tmp_path / places.machine(1).command[0].removeprefix("/opt/")
     program.parent.mkdir(parents=True)
-    program.symlink_to(sys.executable)
+    # A link to the interpreter would break if the interpreter is itself under /opt.
+    program.touch(0o755)
     script = 'mount --bind "$1" /opt && shift && systemd-analyze verify --recursive-errors=no "$@"'
     units = [places.UNIT, *places.FOLDER.glob("raftkv-backup.*")]
     assert len(units) == 3

@@ -26,7 +26,7 @@ def test_workflows_run_only_our_scripts():
         ".ci/run --full",
         ".ci/run --full ${{ matrix.part }}",
         ".ci/guest",
-        ".ci/versions 3.13:uncapped",
+        ".ci/versions 3.14:uncapped",
         "scripts/demo",
         "scripts/package",
         'scripts/test -m "smoke or not (integration or system or full)"',

@@ -28,7 +28,7 @@ def values(state: FollowedKeys) -> dict[str, str]:
     return {key.decode(): item.text for key, item in state.items.items()}
 
 
-async def next_of(states: AsyncGenerator[FollowedKeys, None]) -> FollowedKeys:
+async def next_of(states: AsyncGenerator[FollowedKeys]) -> FollowedKeys:
     async with asyncio.timeout(10):
         return await anext(states)
 

@@ -1,8 +1,7 @@
 """What happens to an `async with` block, or to the function of a task recipe, whose lock is lost.
 
 The SDK cancels the code at the moment of the loss. If the code still runs one TTL later, the SDK logs an error once.
-Python 3.11 can drop a cancellation in `asyncio.wait_for`, so on that version the SDK repeats the cancellation every 10
-s until the block ends. Most tests lose the lock after 1 s, and so expect cancellations after 1, 11 and 21 s.
+Most tests lose the lock after 1 s.
 
 `make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.items` and
 `store.leases` show the keys and leases on the node, the latter as the `Lease` objects of their clients.
@@ -11,7 +10,6 @@ s until the block ends. Most tests lose the lock after 1 s, and so expect cancel
 
 import asyncio
 import contextlib
-import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -30,9 +28,6 @@ from raftkv.recipes import (
 )
 from raftkv.recipes.coordination import scheduled_task
 
-# Whether the SDK repeats the cancellation of a block that has lost its lock.
-REPEATS = sys.version_info < (3, 12)
-REPEAT_AFTER_S = 10
 TTL = 3
 BLOCKS = {
     "lock": lambda client: client.lock("held", TTL),
@@ -84,27 +79,25 @@ async def handle_a_cancellation():
 
 
 @pytest.mark.parametrize("kind", BLOCKS)
-async def test_a_lost_block_that_runs_on_is_reported_once_and_cancelled_again(make, store, caplog, kind):
+async def test_a_lost_block_that_runs_on_is_reported_once(make, store, caplog, kind):
     # The kind "claim" needs an item to claim.
     await Queue(make(), "held").put("item")
     with pytest.raises(LockLost):  # noqa: PT012
         async with BLOCKS[kind](make()):
             lose_soon(store)
             times = await ignore_cancellations(25)
-    assert times == ([1, 11, 21] if REPEATS else [1])
+    assert times == [1]
     # After the block, no cancellation arrives, and the SDK has withdrawn all its requests for one.
     assert await ignore_cancellations(15) == []
     assert asyncio.current_task().cancelling() == 0
     [error] = errors(caplog)
     assert "'held' goes on without its lock" in error
-    # On Python 3.11, the error also names `wait_for` as a possible cause.
-    assert ("wait_for" in error) is REPEATS
 
 
 @pytest.mark.usefixtures("virtual_time_of_day")
 @pytest.mark.parametrize("kind", TASKS)
 @pytest.mark.parametrize("is_lost", [True, False])
-async def test_a_lost_function_is_cancelled_again_but_a_stopped_one_is_not(make, store, caplog, kind, is_lost):
+async def test_a_lost_function_that_runs_on_is_reported_but_a_stopped_one_is_not(make, store, caplog, kind, is_lost):
     """After 1 s, the lock is lost or the task's block ends. The function ignores all cancellations for 25 s."""
     started = asyncio.Event()
     times = []
@@ -119,16 +112,13 @@ async def test_a_lost_function_is_cancelled_again_but_a_stopped_one_is_not(make,
         if is_lost:
             lose_soon(store)
         await asyncio.sleep(26 if is_lost else 1)
-    assert times == ([1, 11, 21] if REPEATS and is_lost else [1])
+    assert times == [1]
     reports = [each for each in errors(caplog) if "without its lock" in each]
     assert len(reports) == (1 if is_lost else 0)
 
 
 async def test_a_lost_block_stops_if_the_loss_meets_the_result_of_wait_for(make, store):
-    """The awaited future completes at the moment of the loss, so Python 3.11 drops the first cancellation.
-
-    The repeated cancellation, 10 s later, still interrupts the sleep of 11 s.
-    """
+    """The awaited future completes at the moment of the loss, which must not swallow the cancellation."""
     step = asyncio.Future()
     has_finished = False
     with pytest.raises(LockLost):  # noqa: PT012
@@ -142,7 +132,7 @@ async def test_a_lost_block_stops_if_the_loss_meets_the_result_of_wait_for(make,
 
 
 async def test_a_lost_block_with_a_short_cleanup_is_left_alone(make, store, caplog):
-    """The block ends 9.9 s after the loss, just before both the repeated cancellation and the error are due."""
+    """The block ends 9.9 s after the loss, just before the error is due."""
     with pytest.raises(LockLost):  # noqa: PT012
         async with make().lock("held", 10):
             lose_soon(store)
@@ -155,11 +145,10 @@ async def test_a_lost_block_with_a_short_cleanup_is_left_alone(make, store, capl
 
 @pytest.mark.parametrize("has_own_task", [False, True])
 @pytest.mark.parametrize("order", [("outer", "inner"), ("inner", "outer")])
-async def test_nested_lost_blocks_are_cancelled_again_only_once_in_ten_seconds(make, store, order, has_own_task):
-    """Two nested locks are lost after 1 s and 2 s, in `order`. Only one of the blocks repeats its cancellation.
+async def test_nested_lost_blocks_are_each_cancelled_once(make, store, order, has_own_task):
+    """Two nested locks are lost after 1 s and 2 s, in `order`. Each loss cancels the body once.
 
-    A block skips a repetition if anybody else has cancelled its task in the last 10 s. With `has_own_task`, the inner
-    block runs in a task that the outer block awaits.
+    With `has_own_task`, the inner block runs in a task that the outer block awaits.
     """
     client = make()
     times = []
@@ -174,25 +163,7 @@ async def test_nested_lost_blocks_are_cancelled_again_only_once_in_ten_seconds(m
     with pytest.raises(LockLost):
         async with client.lock("outer", TTL) as outer:
             await (asyncio.create_task(inner()) if has_own_task else inner())
-    if has_own_task and order[0] == "outer":
-        # The inner loss cancels only the inner task, so the outer block sees no reason to skip its repetitions.
-        repeated_loss_s = 1
-    else:
-        # The second loss has cancelled the task of the block that was lost first, so that block skips its repetitions.
-        repeated_loss_s = 2
-    repetitions = range(repeated_loss_s + REPEAT_AFTER_S, 35, REPEAT_AFTER_S) if REPEATS else ()
-    assert times == [1, 2, *repetitions]
-
-
-async def test_a_single_lost_block_is_cancelled_again_despite_other_cancellations(make, store):
-    """An unrelated cancellation after 5 s does not make the only lost block skip its repetition after 11 s."""
-    with pytest.raises(LockLost):  # noqa: PT012
-        async with make().lock("held", TTL):
-            lose_soon(store)
-            # A failed TaskGroup leaves such a request behind.
-            asyncio.get_running_loop().call_later(5, asyncio.current_task().cancel)
-            times = await ignore_cancellations(15)
-    assert times == ([1, 5, 11] if REPEATS else [1, 5])
+    assert times == [1, 2]
 
 
 async def test_a_lost_block_from_a_helper_task_is_reported(make, store, caplog):
@@ -285,8 +256,7 @@ async def test_a_leader_task_stops_although_its_cleanup_raises_lock_lost(make):
 async def test_a_lost_block_lets_the_cleanups_of_recipes_finish(make, store, kind):
     """A recipe runs inside a block whose lock is lost after 3 s, and the recipe's cleanup takes 25 s.
 
-    The repeated cancellations must not interrupt that cleanup. For "cache" and "client", the cleanup stores a buffered
-    write when the cache or its client is closed.
+    For "cache" and "client", the cleanup stores a buffered write when the cache or its client is closed.
     """
     client = make()
     finished = []
@@ -322,13 +292,13 @@ async def test_a_lost_block_lets_the_cleanups_of_recipes_finish(make, store, kin
     assert finished == [kind]
 
 
-async def test_a_lost_block_is_reported_when_it_is_cancelled_again_before_its_ttl(make, store, caplog):
-    """The repeated cancellation after 11 s logs the error, although the TTL of 60 s has not passed."""
+async def test_a_lost_block_is_not_reported_before_its_ttl(make, store, caplog):
+    """The block runs on for 11 s after the loss, and the TTL is 60 s."""
     with contextlib.suppress(LockLost):
         async with make().lock("held", 60):
             lose_soon(store)
             await ignore_cancellations(12)
-    assert len(errors(caplog)) == (1 if REPEATS else 0)
+    assert errors(caplog) == []
 
 
 async def test_a_cache_reports_the_writes_of_a_cancelled_close(make, caplog):

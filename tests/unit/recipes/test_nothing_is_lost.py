@@ -135,7 +135,7 @@ def test_what_a_type_does_on_purpose_is_stored_in_silence():
 class Folder(pydantic.BaseModel):
     keys: list[str] = []
     sizes: dict[int | None, int] = {}
-    children: list["Folder"] = []
+    children: list[Folder] = []
     parent: Any = pydantic.Field(None, exclude=True)
     link: Any = None
 

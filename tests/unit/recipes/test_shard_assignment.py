@@ -50,7 +50,7 @@ def test_no_even_assignment_keeps_more_shards_in_place(lists, owners):
     held = Counter(worker for shard, worker in owners.items() if shard in known and worker in lists)
     # An even assignment has these sizes. It keeps most if the busiest workers get the largest sizes.
     quotas = [len(range(place, len(known), len(lists))) for place in range(len(lists))]
-    best = sum(map(min, quotas, sorted(held.values(), reverse=True)))
+    best = sum(map(min, quotas, sorted(held.values(), reverse=True), strict=False))
     assert len(assign(lists, owners).items() & owners.items()) == best
 
 

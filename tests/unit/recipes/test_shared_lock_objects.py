@@ -69,7 +69,7 @@ async def test_a_lost_block_can_acquire_its_own_object_again(make, store, create
 
 
 async def test_a_block_that_an_ended_task_has_entered_excludes_nobody(make, store, create):
-    """On Python 3.11, `wait_for(stack.enter_async_context(lock), 5)` enters the block in such a task."""
+    """`asyncio.gather(stack.enter_async_context(lock))` enters the block in such a task."""
     lock = create(make())
     async with contextlib.AsyncExitStack() as stack:
         await asyncio.create_task(stack.enter_async_context(lock))

@@ -4,9 +4,8 @@
 only while a call, a renewal or an open block needs them, because the program may be waiting for all tasks to end. For
 an open block, the tasks take a short break every 3 s. After `SHUTDOWN_MAX_S`, the client works as usual again.
 
-Python 3.11 can drop a cancellation, so a cancelled task may *survive* and keep its program from exiting. On that
-version, the client closes itself once survivors have been the only tasks for 20 s. It *spares* itself while any other
-task runs. A task *looks cancelled* if it has swallowed a cancellation, so that `Task.cancelling()` is not 0.
+A task that catches its cancellation *survives* the shutdown, and the client stays open for it.
+A task *looks cancelled* if it has swallowed a cancellation, so that `Task.cancelling()` is not 0.
 
 `make()` returns a new client of one real node, which starts empty and runs in virtual time. `store.items` has the
 node's keys, and `store.member.loop.stall(s)` freezes the node for s seconds. `virtual.run` runs a coroutine as a main
@@ -15,7 +14,6 @@ task, and leaves the other tasks alive afterwards.
 
 import asyncio
 import contextlib
-import sys
 
 import pytest
 
@@ -222,7 +220,7 @@ async def test_a_second_cancellation_at_any_moment_leaves_nothing(make, store, t
 
 
 async def survive(client):
-    """Ignore one cancellation, and at once wait in a new task, as a loop around `wait_for` does on Python 3.11."""
+    """Ignore one cancellation, and at once wait in a new task."""
 
     async def keep_writing():
         while True:
@@ -241,10 +239,8 @@ def cancel_in_order(first):
 
 
 @pytest.mark.parametrize("main_ends_after_s", [0, 15, 50])
-def test_a_shutdown_closes_the_client_of_a_surviving_task_on_python_311(
-    make, store, virtual, caplog, main_ends_after_s
-):
-    """The client closes itself 20 s after the main task has ended, and `Closed` then ends the survivor."""
+def test_a_shutdown_spares_the_client_of_a_surviving_task(make, virtual, caplog, main_ends_after_s):
+    """The survivor keeps writing after the main task has ended, so a closed client would end it."""
     client = make()
 
     async def main():
@@ -260,16 +256,9 @@ def test_a_shutdown_closes_the_client_of_a_surviving_task_on_python_311(
     assert not survivor.done()
     virtual.run(asyncio.sleep(3))
     errors = [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
-    if sys.version_info >= (3, 12):
-        assert not survivor.done()
-        assert errors == []
-        survivor.cancel()
-    else:
-        with pytest.raises(Closed, match="still running 20 s later"):
-            survivor.result()
-        [error] = errors
-        assert "wait_for" in error
-        assert not leased_keys(store)
+    assert not survivor.done()
+    assert errors == []
+    survivor.cancel()
 
 
 @pytest.mark.parametrize("was_cancelled_earlier", [False, True])
@@ -312,7 +301,7 @@ async def test_a_shutdown_spares_the_client_of_a_task_that_was_only_cancelled_ea
     assert await client.put("key", "")
 
 
-def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual):
+def test_a_shutdown_spares_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual):
     """The main task cancels all tasks and starts a new one. That one survives the cancellation at the program's end."""
     client = make()
 
@@ -326,11 +315,8 @@ def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(
     survivor = virtual.run(main())
     survivor.cancel()
     virtual.run(asyncio.sleep(22))
-    if sys.version_info >= (3, 12):
-        assert not survivor.done()
-        survivor.cancel()
-    else:
-        assert isinstance(survivor.exception(), Closed)
+    assert not survivor.done()
+    survivor.cancel()
 
 
 @pytest.mark.parametrize("is_new", [False, True])
@@ -343,7 +329,6 @@ def test_a_shutdown_spares_the_client_of_a_task_that_later_looks_cancelled(make,
 
     async def carry_on():
         await asyncio.sleep(1)
-        # A failed TaskGroup has the same effect.
         asyncio.current_task().cancel()
         await survive(client)
 
@@ -378,7 +363,6 @@ async def test_a_shutdown_spares_a_cancelling_task_that_looks_cancelled_as_the_l
     worker = asyncio.create_task(work())
     await asyncio.sleep(1)
     await cancel_all()
-    # A failed TaskGroup has the same effect.
     asyncio.current_task().cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.sleep(1)

@@ -18,20 +18,15 @@ async def await_something_cancelled():
     await future
 
 
-async def handle_a_failed_task_group():
-    """Survive the failure of a TaskGroup. Before Python 3.13, the current task then looks cancelled."""
-
-    async def fail():
+async def handle_a_cancellation():
+    """Cancel the current task and catch that, after which the task looks cancelled."""
+    asyncio.current_task().cancel()
+    with contextlib.suppress(asyncio.CancelledError):
         await asyncio.sleep(0.01)
-        raise ValueError
-
-    with contextlib.suppress(ExceptionGroup):
-        async with asyncio.TaskGroup() as group:
-            group.create_task(fail())
 
 
-@pytest.mark.parametrize("has_failed_group", [False, True])
-async def test_write_behind_retries_a_write_that_awaited_something_cancelled(virtual, caplog, has_failed_group):
+@pytest.mark.parametrize("looks_cancelled", [False, True])
+async def test_write_behind_retries_a_write_that_awaited_something_cancelled(virtual, caplog, looks_cancelled):
     await virtual.start()
     database = {}
     attempts = []
@@ -42,8 +37,8 @@ async def test_write_behind_retries_a_write_that_awaited_something_cancelled(vir
     async def store(key, value):
         attempts.append(key)
         if len(attempts) == 1:
-            if has_failed_group:
-                await handle_a_failed_task_group()
+            if looks_cancelled:
+                await handle_a_cancellation()
             await await_something_cancelled()
         database[key] = value
 
@@ -54,11 +49,11 @@ async def test_write_behind_retries_a_write_that_awaited_something_cancelled(vir
     assert "1 writes are still pending" in caplog.text
 
 
-async def test_cache_reports_the_timeout_of_a_loader_that_has_handled_a_failed_task_group(virtual):
+async def test_cache_reports_the_timeout_of_a_loader_that_has_handled_a_cancellation(virtual):
     await virtual.start()
 
     async def load(key):
-        await handle_a_failed_task_group()
+        await handle_a_cancellation()
         await asyncio.sleep(3600)
 
     async with virtual.client() as client, Cache(client, "users", load, load_timeout=2) as cache:
@@ -76,7 +71,7 @@ async def test_saga_run_retries_a_step_that_awaited_something_cancelled_in_a_tas
             await await_something_cancelled()
 
     async with virtual.client() as client:
-        await handle_a_failed_task_group()
+        await handle_a_cancellation()
         state = await Saga(client, "orders", [Step(charge)]).run("order-17")
     assert state.status == "completed"
     assert len(attempts) == 2

@@ -1,6 +1,6 @@
 """A TLS connection that has two reasons to close can still be aborted.
 
-A second `close()` detaches asyncio's TLS transport, whose `abort()` then does nothing or, on Python 3.11.2, raises. So
+A second `close()` detaches asyncio's TLS transport, whose `abort()` then does nothing. So
 `Connection` must close its transport only once.
 """
 

@@ -54,7 +54,7 @@ def test_it_is_read(seed: int) -> None:
             validate.check_range(request)
             machine.range(request)
             read += 1
-        except (InvalidRequest, Refused):
+        except InvalidRequest, Refused:
             continue
     # Enough of the random requests were served for the test to mean something.
     assert read > 20

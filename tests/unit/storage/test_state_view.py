@@ -40,7 +40,7 @@ def state(tmp_path):
 def test_no_code_takes_a_leveldb_snapshot():
     """The typings offer none, so mypy rejects a call. This also covers the C API, and calls that mypy cannot see."""
     package = Path(raftkv.__file__).parent
-    bindings = [package.parent / "typings" / "plyvel.pyi", package / "storage" / "leveldb" / "c_api.py"]
+    bindings = [package.parent / "typings" / "plyvel_next.pyi", package / "storage" / "leveldb" / "c_api.py"]
     for file in bindings:
         assert not re.search(r"(class|def) snapshot|_snapshot|snapshot=", file.read_text(), re.IGNORECASE), file
     for file in (package / "storage").rglob("*.py"):

@@ -49,7 +49,6 @@ from raftkv.client.for_recipes import (
     check_seconds,
     check_ttl,
     current_scope,
-    defers_repeats,
     enforce_deadline,
     notice_shutdown,
 )
@@ -119,7 +118,7 @@ class Backlog:
                         for event in batch:
                             self._update_key(event.key, exists=event.kind == "put")
                 return
-            except (Compacted, Unavailable):
+            except Compacted, Unavailable:
                 await asyncio.sleep(RETRY_DELAY_S)
             except Closed:
                 return
@@ -289,13 +288,13 @@ class Saga(Named):
         item = await self._client.get(self._state_key(id), serializable=False)
         return None if item is None else saga_state.from_json(item.value)
 
-    async def states(self) -> AsyncGenerator[SagaState, None]:
+    async def states(self) -> AsyncGenerator[SagaState]:
         """Yield the states of all sagas, sorted by id as text."""
         async for page in self._state_pages():
             for state in page:
                 yield state
 
-    async def _state_pages(self) -> AsyncGenerator[Iterator[SagaState], None]:
+    async def _state_pages(self) -> AsyncGenerator[Iterator[SagaState]]:
         async for page in self._client.pages(self._keys.states_prefix, page_size=100, serializable=False):
             yield (saga_state.from_json(item.value) for item in page)
 
@@ -490,7 +489,7 @@ class Saga(Named):
         async def stop_all(*, spare_cleanup: bool = False) -> None:
             for task in tasks:
                 task.cancel()
-            await defers_repeats(runs.stop)(spare_cleanup=spare_cleanup or notice_shutdown(self._client))
+            await runs.stop(spare_cleanup=spare_cleanup or notice_shutdown(self._client))
             await asyncio.wait(tasks)
 
         try:
@@ -534,7 +533,7 @@ class Saga(Named):
 
             try:
                 await self._resume(id, backlog, call_step, sleep)
-            except (Closed, asyncio.CancelledError):
+            except Closed, asyncio.CancelledError:
                 if not ended.done():
                     ended.set_result(None)
             except Exception as error:  # noqa: BLE001 - `work` raises it
@@ -578,8 +577,8 @@ async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: Step
     earlier_cancellations = cancellation_count()
     try:
         result = function(attempt)
-        # Run the step in its own task. Before Python 3.13, a failing TaskGroup leaves its parent task marked as
-        # cancelled. If that parent were the saga's task, the saga would stop.
+        # Run the step in its own task. A step that cancels its task and catches that leaves the task marked as
+        # cancelled. If that were the saga's task, the saga would stop.
         return await asyncio.ensure_future(result) if inspect.isawaitable(result) else result
     except asyncio.CancelledError as error:
         if cancellation_count() > earlier_cancellations:

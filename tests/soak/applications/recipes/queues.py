@@ -119,7 +119,7 @@ class Removals(Consumers):
                 worker.note_work()
         # queues.md: "the item is lost if the process dies or the call raises `OutcomeUnknown`". The reference adds that
         # an interrupted call loses it "if the client ends before the item is back".
-        except (OutcomeUnknown, Closed):
+        except OutcomeUnknown, Closed:
             self._losses_max += 1
             raise
         except asyncio.CancelledError:

@@ -78,7 +78,7 @@ def check(parts: list[bytes]) -> None:
         try:
             with bolt.open_etcd_snapshot(folder / "db") as reader:
                 found = convert(reader)
-        except (SnapshotFailed, StateDamaged):
+        except SnapshotFailed, StateDamaged:
             return None
         return found.keys, found.revision, found.compact_revision, found.leases, found.users, found.roles
 
