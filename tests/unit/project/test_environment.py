@@ -99,6 +99,13 @@ def test_an_environment_keeps_only_an_interpreter_that_was_named(tmp_path):
     (tmp_path / "b/python3").unlink()
     assert made_with("a") == ["a"]
 
+    # The same holds if the named interpreter has become too old for raftkv.
+    (tmp_path / "b/python3").write_text(FAKE_PYTHON.format(name="b", path=tmp_path / "b/python3"))
+    (tmp_path / "b/python3").chmod(0o755)
+    assert made_with("a", named="b") == ["b"]
+    (tmp_path / "b/python3").write_text("#!/bin/sh\nexit 1\n")
+    assert made_with("a") == ["a"]
+
 
 @pytest.mark.parametrize("mark", ["", "raftkv-made", "raftkv-stamp", "install.log"])
 def test_only_an_environment_that_the_scripts_have_made_is_emptied(tmp_path, mark):
