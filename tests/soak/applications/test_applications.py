@@ -80,8 +80,8 @@ def test_a_seed_determines_the_run_in_any_process_and_after_any_other_run():
 # line of that seed's failure.
 MUTANTS = (
     (mutants.waiters_fill_the_connection_to_a_proxy, 1, "recovery"),
-    (mutants.a_background_leader_ends_if_its_work_returns_after_a_loss, 12, "recovery"),
-    (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, 13, "recovery"),
+    (mutants.a_background_leader_ends_if_its_work_returns_after_a_loss, 5, "recovery"),
+    (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, 10, "recovery"),
     (mutants.a_worker_forgets_a_saga_that_it_could_not_claim, 412, "recovery"),
     (mutants.follow_keeps_the_keys_that_were_deleted_before_a_compaction, 38, "do not go with"),
     (mutants.a_waiting_take_raises_when_its_lease_ends, 4, "a consumer without an item got LockLost"),
@@ -95,7 +95,7 @@ MUTANTS = (
     (mutants.a_saga_worker_logs_no_outage, 62, "has not reported an outage"),
     (mutants.a_lost_registration_logs_no_error, 66, "has not reported an outage"),
     (mutants.an_orderly_exit_is_logged_as_a_loss, 61, "logged the error"),
-    (mutants.the_release_of_a_saga_outlives_its_client, 206, "still has the tasks"),
+    (mutants.the_release_of_a_saga_outlives_its_client, 127, "still has the tasks"),
     (mutants.close_revokes_no_lease, 0, "no leftovers"),
     (mutants.nobody_retrieves_the_error_of_a_release, 2, "never retrieved"),
 )
