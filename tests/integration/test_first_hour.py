@@ -13,6 +13,7 @@ import shlex
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -222,12 +223,13 @@ def test_the_readme_and_the_tutorial_with_any_nodes_killed(user: User, tmp_path:
 
 
 @pytest.mark.full
-def test_the_readme_installs_with_the_python_of_the_system(tmp_path: Path) -> None:
-    """This needs a package index. Debian's pip refuses to install outside a virtual environment."""
+def test_the_readme_installs_in_a_new_environment(tmp_path: Path) -> None:
+    """This needs a package index. As on Debian, pip refuses to install outside a virtual environment."""
     checkout = shutil.copytree(ROOT, tmp_path / "checkout", ignore=shutil.ignore_patterns(".*", "__pycache__", "tests"))
     (session,) = [text for *_, text in BLOCK.findall(README.read_text()) if "pip install" in text]
     commands = re.findall(r"(?m)^\$ (.*)", session.partition("$ raftkv ")[0])
     script = "\n".join([*commands, "cd", "raftkv --version", "python -c 'import raftkv.server.node'"])
     variables = {name: value for name, value in os.environ.items() if re.search("(?i)^PIP_|^SSL_|_PROXY$", name)}
-    variables |= {"HOME": str(tmp_path), "PATH": "/usr/bin:/bin", "PIP_REQUIRE_VIRTUALENV": "1"}
+    (tmp_path / "python3").symlink_to(Path(sys.executable).resolve())
+    variables |= {"HOME": str(tmp_path), "PATH": f"{tmp_path}:/usr/bin:/bin", "PIP_REQUIRE_VIRTUALENV": "1"}
     subprocess.run(["sh", "-exc", script], cwd=checkout, env=variables, check=True)

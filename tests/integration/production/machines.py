@@ -13,6 +13,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 from tests.support.waiting import until
@@ -57,6 +58,8 @@ class Machine:
             copy.write_text(self.localized(path.read_text()))
         shutil.copy(Path(__file__).with_name("systemctl.py"), root / "bin/systemctl")
         (root / "bin/systemctl").chmod(0o755)
+        # The system's Python may be too old for raftkv. `USER` must be able to read this one.
+        (root / "bin/python3").symlink_to(Path(sys.executable).resolve())
         hand_over(root)
         for_pip = {name: value for name, value in os.environ.items() if re.search("(?i)^PIP_|^SSL_|_PROXY$", name)}
         self._shell = subprocess.Popen(
