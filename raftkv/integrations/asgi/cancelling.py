@@ -2,8 +2,8 @@
 
 - A thread cannot be stopped, so nothing is cancelled while a task of the request waits for a thread. Cancelling would
   only lose the response, and asgiref 3.11 would block the event loop until the thread has ended.
-- Django and Quart run the view in a child task, which they cancel only when they receive `http.disconnect`. So these
-  frameworks first get that message.
+- A framework that runs the view in a child task and awaits it with `asyncio.wait` cancels it only on `http.disconnect`.
+  So such a framework first gets that message.
 - Other applications are cancelled through anyio if it is loaded, to respect its shielded scopes. But anyio also cancels
   every later `await`, such as one that returns a connection to its pool. So the first cancellation interrupts only
   the current `await`, and a second cancellation interrupts all that follow.
