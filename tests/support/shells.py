@@ -114,7 +114,8 @@ class Shell:
         """
         count = 0
         for pid in psutil.pids():
-            with contextlib.suppress(psutil.Error):
+            # psutil 7.0 raises FileNotFoundError for a process that is exiting.
+            with contextlib.suppress(psutil.Error, FileNotFoundError):
                 if (process := psutil.Process(pid)).cwd() == str(self.folder):
                     process.kill()
                     count += 1
