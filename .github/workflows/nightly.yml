@@ -33,6 +33,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false}
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/guest
 
   macos:

@@ -18,7 +18,7 @@ with os.fdopen(descriptor, closefd=False) as requests, os.fdopen(descriptor, "w"
             stderr=subprocess.STDOUT,
             text=True,
             errors="replace",
-            env={"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "LANG": "C.UTF-8"},
+            env={"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "HOME": "/root", "LANG": "C.UTF-8"},
         ) as shell:
             for line in shell.stdout:
                 print(json.dumps(line), file=answers)

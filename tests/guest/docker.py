@@ -46,7 +46,7 @@ print("stopped")
 
 def build(directory: Path) -> None:
     root = directory / "root"
-    image.make_debian(root, "forky", "docker.io,docker-cli,docker-buildx,docker-compose", "3.14")
+    image.make_debian(root, "trixie", "docker.io,docker-cli,docker-buildx,docker-compose")
     make_base_image(root / "base")
     image.check_out(root, OLD)
     image.install(root, NEW, "python3 -m venv /opt/raftkv/$VERSION && /opt/raftkv/$VERSION/bin/pip install .")
@@ -58,9 +58,10 @@ def make_base_image(base: Path) -> None:
     """Create the files that stand in for `python:3.14-slim`, which the guest cannot pull. Finished ones are reused."""
     if image.is_finished(base):
         return
-    image.unpack_debian(base, "forky", "passwd,python3,python3-pip")
-    image.in_chroot(base, "rm -r /usr/lib/python3.14/EXTERNALLY-MANAGED /usr/share/{doc,info,locale,man}")
-    image.add_wheels(base, "3.14")
+    image.unpack_debian(base, "trixie", "passwd")
+    image.add_python(base)
+    image.in_chroot(base, "rm -r /usr/share/{doc,info,locale,man}")
+    image.add_wheels(base)
 
 
 def block(heading: str, number: int = 0) -> str:
@@ -231,8 +232,14 @@ def restore_without_volumes(guest: Guest) -> None:
     finish_restore(guest)
 
 
-def roll_back_and_upgrade(guest: Guest) -> None:
-    for version in (OLD, NEW):
+def upgrade_and_roll_back(guest: Guest) -> None:
+    """Begin with a new cluster of the previous release, because only such a cluster can go back."""
+    guest.run(f"{PATIENT_COMPOSE} down --volumes")
+    guest.run(f"cd ~/{OLD}\n" + block("Docker image"))
+    guest.run(f"cd ~/{OLD}\n" + block("Docker Compose"))
+    assert guest.run("docker exec raftkv-n1-1 raftkv --version") == f"raftkv {OLD}"
+    guest.run(sdk("client.put('greeting', 'hello')"))
+    for version in (NEW, OLD):
         guest.run(f"cd ~/{version}\n" + block("Upgrade with Compose", 0))
         with writing(guest, version):
             last = leader(guest)
@@ -257,5 +264,5 @@ STEPS = (
     restore,
     restore_again,
     restore_without_volumes,
-    roll_back_and_upgrade,
+    upgrade_and_roll_back,
 )

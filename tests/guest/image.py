@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import raftkv
@@ -14,7 +15,8 @@ from tests.support.released import LAST, VERSIONS, extract
 # The guests get the working tree and the release before it.
 NEW = raftkv.__version__
 OLD = LAST if LAST != NEW else list(VERSIONS)[-2]
-PACKAGES = "systemd,systemd-sysv,udev,dbus,kmod,procps,curl,python3,python3-venv,linux-image-cloud-amd64,tiny-initramfs"
+PYTHON_VERSION = (ROOT / ".python-version").read_text().strip()
+PACKAGES = "systemd,systemd-sysv,udev,dbus,kmod,procps,curl,python3,linux-image-cloud-amd64,tiny-initramfs"
 NEEDLESS_UNITS = (
     "getty.target systemd-logind.service e2scrub_reap.service e2scrub_all.timer fstrim.timer apt-daily.timer "
     "apt-daily-upgrade.timer dpkg-db-backup.timer"
@@ -34,7 +36,7 @@ def run(*command: object, **options) -> None:
 
 
 def in_chroot(root: Path, commands: str) -> None:
-    run("chroot", root, "bash", "-c", commands, env={"PATH": "/usr/sbin:/usr/bin", "HOME": "/root"})
+    run("chroot", root, "bash", "-c", commands, env={"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "HOME": "/root"})
 
 
 def unpack_debian(root: Path, suite: str, packages: str) -> None:
@@ -49,15 +51,26 @@ def unpack_debian(root: Path, suite: str, packages: str) -> None:
     in_chroot(root, "rm -f /etc/hostname /etc/apt/sources.list.d/*; : >/etc/resolv.conf; : >/etc/machine-id")
 
 
-def add_wheels(root: Path, python_version: str) -> None:
-    """Download the wheels that pip needs to install the checkout, and make the system's pip use them."""
-    target = (f"--python-version={python_version}", "--only-binary=:all:")
+def add_python(root: Path) -> None:
+    """Install conda-forge's Python in /usr/local, because Debian's is too old for raftkv."""
+    prefix = root / "usr/local"
+    shutil.rmtree(prefix)
+    options = ("-q", "-y", "--always-copy", "-p", prefix, "--relocate-prefix", "/usr/local", "-c", "conda-forge")
+    run("micromamba", "create", *options, f"python={PYTHON_VERSION}", "pip")
+
+
+def add_wheels(root: Path) -> None:
+    """Download the wheels that pip needs to install `OLD` and `NEW`, and make the system's pip use them."""
+    target = (f"--python-version={PYTHON_VERSION}", "--only-binary=:all:")
     # uv chooses the versions, because pip would evaluate the dependencies' markers for this machine's Python.
     resolve = [sys.executable, "-m", "uv", "pip", "compile", "-q", "--python", sys.executable, *target]
     wanted = ("-c", "constraints/pinned.txt", "--extra=server", "pyproject.toml", "-")
-    pins = subprocess.check_output([*resolve, *wanted], input=b"hatchling", cwd=ROOT)
     download = (sys.executable, "-m", "pip", "download", "-q", *target, "--no-deps", "-d", root / "wheels")
-    run(*download, "-r", "/dev/stdin", input=pins)
+    with tempfile.TemporaryDirectory() as old:
+        extract(OLD, Path(old))
+        for checkout in (old, ROOT):
+            pins = subprocess.check_output([*resolve, *wanted], input=b"hatchling", cwd=checkout)
+            run(*download, "-r", "/dev/stdin", input=pins)
     (root / "etc/pip.conf").write_text("[global]\nno-index=true\nfind-links=/wheels\nquiet=1\n")
 
 
@@ -66,8 +79,8 @@ def is_finished(root: Path) -> bool:
     return (root / "etc/pip.conf").exists()
 
 
-def make_debian(root: Path, suite: str, packages: str, python_version: str) -> None:
-    """Create a system that boots, with more packages and with wheels for its Python. A finished one is reused."""
+def make_debian(root: Path, suite: str, packages: str) -> None:
+    """Create a system that boots, with more packages, Python and wheels. A finished one is reused."""
     if is_finished(root):
         return
     unpack_debian(root, suite, f"{PACKAGES},{packages}")
@@ -75,7 +88,8 @@ def make_debian(root: Path, suite: str, packages: str, python_version: str) -> N
     in_chroot(
         root, f"mktirfs -o /boot/initrd -m no -M no {modules} $(ls /lib/modules) && cp /boot/vmlinuz-* /boot/kernel"
     )
-    add_wheels(root, python_version)
+    add_python(root)
+    add_wheels(root)
 
 
 def check_out(root: Path, version: str) -> None:

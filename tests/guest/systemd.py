@@ -34,7 +34,7 @@ with raftkv.Client(os.environ["RAFTKV_ENDPOINTS"], tls=tls, timeout=300) as clie
 
 def build(directory: Path) -> None:
     root = directory / "root"
-    image.make_debian(root, "forky", "iproute2,openssl,e2fsprogs", "3.14")
+    image.make_debian(root, "bookworm", "iproute2,openssl,e2fsprogs")
     for version in (OLD, NEW):
         image.install(root, version, PAGE["Install a version"][0])
     image.make_disk(root, directory / "system.img")
@@ -54,6 +54,14 @@ def journal(guest: Guest, priority: str, unit: str = "raftkv") -> str:
     return guest.run(f"journalctl -b -o cat -u {unit} -p {priority}")
 
 
+def form_the_cluster(guest: Guest) -> None:
+    guest.run(block("Start the cluster", 0))
+    guest.until(STARTED)
+    guest.run(block("Start the cluster", 1))
+    guest.run(block("Enable authentication", 0))
+    guest.run("cd ~/raftkv-ca && " + block("Enable authentication", 1))
+
+
 def set_up(guest: Guest) -> None:
     guest.until(BOOTED)
     assert guest.run("ls /sys/class/net") == "lo"
@@ -66,11 +74,7 @@ def set_up(guest: Guest) -> None:
     guest.run(block("Configure the machines", 1))
     guest.run(f"echo {PATIENCE} >> /etc/raftkv/raftkv.env; echo RAFTKV_TIMEOUT=3m >> /etc/raftkv/admin.env")
     guest.profile += block("Configure the machines", 2)
-    guest.run(block("Start the cluster", 0))
-    guest.until(STARTED)
-    guest.run(block("Start the cluster", 1))
-    guest.run(block("Enable authentication", 0))
-    guest.run("cd ~/raftkv-ca && " + block("Enable authentication", 1))
+    form_the_cluster(guest)
     assert guest.run("findmnt -no SOURCE -T /var/lib/raftkv/log") == "/dev/vdb"
     assert "var-lib-raftkv.mount" in guest.property("raftkv", "Requires")
     assert guest.run(f"ps -o user= -p {guest.property('raftkv', 'MainPID')}") == "raftkv"
@@ -120,8 +124,12 @@ def restore(guest: Guest) -> None:
     guest.run("test -d /var/lib/raftkv/replaced-*/log")
 
 
-def roll_back_and_upgrade(guest: Guest) -> None:
-    for version in (OLD, NEW):
+def upgrade_and_roll_back(guest: Guest) -> None:
+    """Begin with a new cluster of the previous release, because only such a cluster can go back."""
+    guest.run("systemctl stop raftkv && mv /var/lib/raftkv/* $(mktemp -d /root/data.XXX)")
+    guest.run(f"ln -sfn /opt/raftkv/{OLD} /opt/raftkv/current")
+    form_the_cluster(guest)
+    for version in (NEW, OLD, NEW):
         guest.run(f"VERSION={version}\n" + block("Upgrade and roll back"))
         guest.run(f"cmp ~/{version}/cluster/raftkv.service /etc/systemd/system/raftkv.service")
         assert guest.property("raftkv", "NeedDaemonReload") == "no"
@@ -190,7 +198,7 @@ STEPS = (
     set_up,
     back_up,
     restore,
-    roll_back_and_upgrade,
+    upgrade_and_roll_back,
     cut_the_power_under_writes,
     start_with_a_wrong_clock,
     use_another_directory,
