@@ -328,6 +328,7 @@ def key_commands(run, client):
     assert run("put k/a 1") == "OK\n"
     assert run("get k/a") == "k/a\n1\n"
     assert "a" in run("ls k/")
+    assert str(client.get("k/a").mod_revision) in run("history k/a")
     assert "SUCCESS" in run("txn", stdin=b'\r\nput k/b "\\xff"\r\n\r\n\r\n')
     assert client.get("k/b").value == b"\xff"
 
@@ -364,6 +365,7 @@ def coordination_commands(run, client):
     with client.election("held", 60).campaign("other"):
         assert "other" in run("elect held --listen", code=130, ctrl_c_when=bool)
         run("lock held --wait 0", code=1)
+        assert "held" in run("locks held")
 
 
 def job_commands(run, client):
@@ -397,6 +399,7 @@ def cluster_commands(run, client):
 
     run("snapshot save one.backup")
     assert is_intact(Path("one.backup").read_bytes())
+    run("snapshot confirm")
     directory = Path("backups")
     directory.mkdir()
     (directory / "20200101T000000Z.backup").touch()
