@@ -294,7 +294,7 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[[Any, Any, 
 
 # Each mutant, and a seed that finds it.
 MUTANTS = {
-    own_write_counts_before_it_is_done: 1,
+    own_write_counts_before_it_is_done: 2,
     acknowledges_before_the_disk: 0,
     holds_nothing_back: 0,
     commits_entries_of_earlier_terms: 27,
