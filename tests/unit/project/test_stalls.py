@@ -61,7 +61,9 @@ def test_what_was_frozen_runs_again_and_what_a_test_has_stopped_does_not(end, tm
     """
     with contextlib.ExitStack() as stack:
         words = [*DETACHED, sys.executable, "-c", PARENT]
-        shell = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        # In our process group, the stopped child would make the kernel send SIGHUP if the shell of this run exits.
+        shell = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
+        stack.enter_context(shell)
         running, stopped = (psutil.Process(int(pid)) for pid in shell.stdout.readline().split())
         parent = running.parent()
         stack.callback(running.kill)
