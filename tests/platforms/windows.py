@@ -399,6 +399,7 @@ def cluster_commands(run, client):
 
     run("snapshot save one.backup")
     assert is_intact(Path("one.backup").read_bytes())
+    run("snapshot save unconfirmed.backup --no-confirm")
     run("snapshot confirm")
     directory = Path("backups")
     directory.mkdir()
