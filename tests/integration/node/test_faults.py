@@ -106,7 +106,13 @@ def test_a_failed_write_ends_the_node_with_its_own_code_and_loses_nothing(raftkv
         for number in range(20):
             client.put(f"w{number}", str(number))
             written[f"w{number}"] = str(number)
-        until(lambda: not cluster.process(victim).alive, "the node whose disk fails has ended")
+
+        def has_ended():
+            # Keep writing, because a slow follower may have stored all of those writes within the limit, in one batch.
+            client.put("k", "1")
+            return not cluster.process(victim).alive
+
+        until(has_ended, "the node whose disk fails has ended")
         assert cluster.process(victim).exit_code == 70
         last = [line for line in cluster.log(victim).read_text().splitlines() if line.startswith("raftkv: fatal:")]
         assert len(last) == 1
