@@ -37,7 +37,7 @@ import itertools, os, time
 for number in itertools.count():
     client.put(f"{prefix}/{number}", "written")
     print(f"{prefix}/{number}", flush=True)
-    if os.path.exists("/root/writer.stop"):
+    if os.path.exists(os.path.expanduser("~/writer.stop")):
         break
     time.sleep(1)
 print("stopped")

@@ -126,7 +126,7 @@ def restore(guest: Guest) -> None:
 
 def upgrade_and_roll_back(guest: Guest) -> None:
     """Begin with a new cluster of the previous release, because only such a cluster can go back."""
-    guest.run("systemctl stop raftkv && mv /var/lib/raftkv/* $(mktemp -d /root/data.XXX)")
+    guest.run("systemctl stop raftkv && mv /var/lib/raftkv/* $(mktemp -d ~/data.XXX)")
     guest.run(f"ln -sfn /opt/raftkv/{OLD} /opt/raftkv/current")
     form_the_cluster(guest)
     for version in (NEW, OLD, NEW):
