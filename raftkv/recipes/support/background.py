@@ -49,8 +49,8 @@ class BackgroundTasks:
 async def call_in_own_task(function: Callable[[], Awaitable[T]], context: contextvars.Context | None = None) -> T:
     """Await `function()` in a task of its own, and return its result.
 
-    The function then cannot make `being_cancelled` true for the caller. If it cancels its own task and catches
-    that, the request stays on the task.
+    The function then cannot make `being_cancelled` true for the caller, as it would by cancelling the caller's task and
+    catching that cancellation.
 
     The function runs in a copy of `context`, or else of the caller's context.
     """

@@ -201,7 +201,8 @@ def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: b
 
         @atexit.register
         def last_words():
-            if not {has_threads}:  # as in an interpreter that is finalizing
+            if not {has_threads}:
+                # An interpreter that is finalizing refuses new threads in this way.
                 threading.Thread.start = refuse
             client.put("k", "v")
             print(Cache(client, "c", str.upper).get("k"))

@@ -229,7 +229,8 @@ def test_an_atexit_function_can_use_a_younger_client(cluster_in_thread, options,
 
         @atexit.register
         def late():
-            if not {has_threads}:  # as in an interpreter that is finalizing
+            if not {has_threads}:
+                # An interpreter that is finalizing refuses new threads in this way.
                 threading.Thread.start = refuse
             print(client.with_options(timeout=60).delete("k").deleted, Client(sys.argv[1]).get("k"))
             try:
