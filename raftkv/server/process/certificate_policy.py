@@ -107,6 +107,7 @@ class CertificatePolicy:
         expired list does not lock everybody out.
         """
         if self._revoked_serials:
+            # The public method returns only DER bytes, whereas these objects use the decoder of `getpeercert`.
             chain = connection._sslobj.get_unverified_chain() or ()  # type: ignore[attr-defined]
             try:
                 certificates = [connection.getpeercert(), *(each.get_info() for each in chain)]
