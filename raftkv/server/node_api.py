@@ -200,6 +200,7 @@ class NodeApi:
         self.abandon = consensus.abandon
         self.mark_log_end = consensus.mark_log_end
         self.has_applied_past = consensus.has_applied_past
+        self.wait_for_first_reply = consensus.wait_for_first_reply
         self.transfer_leadership = consensus.transfer_leadership
         self.disk_budget = storage.budget
         self.open_backup = backups.open

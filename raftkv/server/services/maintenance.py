@@ -292,6 +292,7 @@ class MaintenanceService:
             raise NotLeader
         # As in etcd, a transfer to the current leader succeeds at once.
         if request.targetID != node.node_id:
+            await node.wait_for_first_reply(request.targetID)
             await node.transfer_leadership(request.targetID, deadline_of(context))
         # As in etcd, this response has no header.
         return MoveLeaderResponse().SerializeToString()

@@ -8,6 +8,7 @@ calls of a method.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import threading
 from unittest import mock
@@ -20,6 +21,7 @@ from raftkv._pb import maintenance_pb2 as pb
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.server.node_api import NodeApi
 from raftkv.server.snapshots import backups
+from tests.support.virtual.cluster import Cluster
 from tests.support.waiting import eventually
 from tests.unit.server.served import Served, failure, lose_leader, spy, trailers
 
@@ -156,6 +158,30 @@ async def test_leadership_moves(three: list[Served]) -> None:
     assert other.parts.consensus.is_leader()
     error = await failure(move(pb.MoveLeaderRequest(targetID=5)))
     assert (error.code(), error.details()) == (Code.FAILED_PRECONDITION, "etcdserver: not leader")
+
+
+async def test_a_new_leader_moves_leadership_to_a_voter_that_has_not_replied_to_it_yet(
+    virtual: Cluster, three: list[Served]
+) -> None:
+    """The messages from n3 to n2 are delayed, so n2 is elected without learning which data directory n3 uses."""
+    n1, n2, n3 = three
+    virtual.network.cut("n3", "n2", seconds=0.2)
+    await n1.maintenance.MoveLeader(pb.MoveLeaderRequest(targetID=n2.node.node_id))
+    assert not n2.parts.raft.status().progress[n3.node.node_id].on_record
+    await n2.maintenance.MoveLeader(pb.MoveLeaderRequest(targetID=n3.node.node_id))
+    assert n3.parts.consensus.is_leader()
+
+
+async def test_a_new_leader_refuses_to_move_leadership_to_a_dead_voter_and_pauses_no_write(three: list[Served]) -> None:
+    """A transfer that had begun would hold back the put until the transfer is given up."""
+    n1, n2, n3 = three
+    await n3.member.crash()
+    await n1.maintenance.MoveLeader(pb.MoveLeaderRequest(targetID=n2.node.node_id))
+    move = asyncio.create_task(failure(n2.maintenance.MoveLeader(pb.MoveLeaderRequest(targetID=n3.node.node_id))))
+    await asyncio.sleep(0.05)
+    await n2.kv.Put(PutRequest(key=b"key"), timeout=0.1)
+    error = await move
+    assert error.details() == "etcdserver: bad leader transferee"
 
 
 async def test_defragment_and_downgrade(served: Served) -> None:
