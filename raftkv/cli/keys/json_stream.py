@@ -17,12 +17,13 @@ CHUNK_BYTES = 1 << 18
 # may only mean that a token continues in the next chunk.
 _LOOKAHEAD = 256
 # A longer value is not given to the JSON decoder at once, because the decoded objects can take 30 times its memory.
-_SHORT_CHARACTERS_MAX = 1 << 18
+# That way is the faster one, so the limit is above the largest entry that a node accepts by default.
+_SHORT_CHARACTERS_MAX = 1 << 21
 # The most fields of a longer object. No format has an entry with more than six.
 _FIELDS_MAX = 16
 # Matches as much of a string as can be decoded on its own. It stops before an escape that the end of the buffer has
 # cut, and before the first half of a surrogate pair whose second half may be in the next chunk.
-_STRING_PART = re.compile(r'(?:[^"\\]+|\\[^u]|\\u(?![dD][89abAB][^"]{2,7}\Z).{4})*', re.DOTALL)
+_STRING_PART = re.compile(r'(?:[^"\\]++|\\[^u]|\\u(?![dD][89abAB][^"]{2,7}\Z).{4})*+', re.DOTALL)
 _SPACE = re.compile("[ \t\r\n]*")
 _DECODER = json.JSONDecoder()
 _CUT_SHORT = "the file ends in the middle of this entry; it was cut short"
@@ -51,7 +52,7 @@ class JsonStream:
         start = source.read(4)
         if start.startswith(b"\x1f\x8b"):
             raise BadInput(1, "the file is compressed; pipe it through `gzip -dc`")
-        self._chunks = decode(itertools.chain([start], iter(lambda: source.read(CHUNK_BYTES), b"")))
+        self._chunks = decode(itertools.chain([start], iter(lambda: source.read(self._read_bytes()), b"")))
 
     def peek(self) -> str:
         """Skip whitespace and return the next character, or "" at the end."""
@@ -181,6 +182,10 @@ class JsonStream:
     def _advance(self, position: int) -> None:
         self.line += self._text.count("\n", self._position, position)
         self._position = position
+
+    def _read_bytes(self) -> int:
+        # The reads grow with an unfinished value, because each of them makes the parser begin that value again.
+        return max(CHUNK_BYTES, len(self._text) - self._position)
 
     def _read_more(self) -> None:
         try:

@@ -260,7 +260,7 @@ def words(line: str) -> list[str]:
         raise _malformed("request", line, f"it has over {_WORDS_MAX} words; put a value with spaces in quotes")
     for word in raw_words:
         if word[0] in "\"'`" and not _QUOTED_WORD.fullmatch(word):
-            raise _malformed("request", line, f"the quote before {word[1:]!r} is not closed")
+            raise _malformed("request", line, f"the quote before {excerpt(word)[1:]!r} is not closed")
     return [argument_text(unquoted(word)) if word[0] in "\"'`" else word for word in raw_words]
 
 
