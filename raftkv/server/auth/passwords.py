@@ -69,6 +69,10 @@ class Passwords:
             raise InvalidField("password", f"it is longer than bcrypt's limit of {PASSWORD_BYTES_MAX} bytes")
         return await asyncio.wrap_future(self._thread.submit(self._environment.hash_password, raw, self._cost))
 
+    async def is_empty(self, password_hash: bytes) -> bool:
+        """Return whether `password_hash` is the hash of the empty password."""
+        return await asyncio.wrap_future(self._thread.submit(self._environment.check_password, b"", password_hash))
+
     def attempt(self, connection: str, name: str, password_hash: bytes) -> LoginAttempt:
         """Return the `LoginAttempt` for a login as the user `name`.
 

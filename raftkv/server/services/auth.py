@@ -228,6 +228,8 @@ class AuthService:
             request = request_type.FromString(raw)
             request.DiscardUnknownFields()
             self._validate(request)
+            if isinstance(request, pb.AuthEnableRequest):
+                await self._check_roots_password(context)
             if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
                 request = await self._with_hashed_password(request)
             payload = AuthChange(**{field: request}).SerializeToString()
@@ -248,6 +250,13 @@ class AuthService:
                 raise InvalidField("name", f"it is {size} bytes long; the maximum is {NAME_BYTES_MAX}")
         if isinstance(request, pb.AuthRoleGrantPermissionRequest) and not request.HasField("perm"):
             raise PermissionNotGiven
+
+    async def _check_roots_password(self, context: Context) -> None:
+        """Refuse to enable authentication if root's password is empty, because root could not log in with it."""
+        _, auth = await self._read_auth_state(context)
+        password_hash = _copy_user(auth, ROOT).password_hash
+        if not auth.enabled and password_hash and await self._passwords.is_empty(password_hash):
+            raise InvalidField("", "root's password is empty, so root could not log in; run `raftkv user passwd root`")
 
     async def _with_hashed_password(
         self, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest

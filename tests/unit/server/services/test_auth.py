@@ -87,3 +87,28 @@ def test_every_method_is_served(served: Served) -> None:
 def test_health_knows_every_service(served: Served) -> None:
     assert "etcdserverpb.Auth" in served.services.names
     assert all(HealthService().status(name) is not None for name in served.services.names)
+
+
+async def add_root(served: Served, **fields: Any) -> None:
+    await ask(served, "UserAdd", pb.AuthUserAddRequest(name="root", **fields))
+    await ask(served, "UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root"))
+
+
+async def test_authentication_is_not_enabled_while_roots_password_is_empty(served: Served) -> None:
+    """No login with that password succeeds, so nobody could administer the cluster afterwards."""
+    await add_root(served, password="")
+    error = await failure(ask(served, "AuthEnable", pb.AuthEnableRequest()))
+    assert error.code() is Code.INVALID_ARGUMENT
+    assert "raftkv user passwd root" in error.details()
+    assert not served.node.machine.auth.enabled
+
+    await ask(served, "UserChangePassword", pb.AuthUserChangePasswordRequest(name="root", password="secret"))
+    await ask(served, "AuthEnable", pb.AuthEnableRequest())
+    assert served.node.machine.auth.enabled
+
+
+async def test_authentication_is_enabled_for_a_root_that_was_added_without_a_password(served: Served) -> None:
+    """That option says that root logs in with a certificate."""
+    await add_root(served, options={"no_password": True})
+    await ask(served, "AuthEnable", pb.AuthEnableRequest())
+    assert served.node.machine.auth.enabled
