@@ -7,7 +7,7 @@ import sys
 import click
 
 all_option = click.option(
-    "--all", "allow_all", is_flag=True, help="Allow an empty KEY with --prefix or --from-key, which means all keys."
+    "--all", "allow_all", is_flag=True, help="Allow an empty KEY, which selects all keys from the first one on."
 )
 
 

@@ -109,7 +109,7 @@ def lock(
     its child. That group gets SIGTERM when the program has exited, or at once if the lock is lost.
 
     SIGUSR1, SIGUSR2 and SIGQUIT go to COMMAND alone. If COMMAND then dies or fails, its remaining subprocesses are
-    stopped in the same way. While raftkv waits for the lock, it ignores SIGUSR1 and SIGUSR2.
+    stopped in the same way. While raftkv waits to run COMMAND, it ignores SIGUSR1 and SIGUSR2.
 
     Subprocesses can keep running without the lock if COMMAND exits by itself, or exits with 0 after Ctrl-C, SIGHUP or
     one of those three signals. If raftkv itself is killed, only COMMAND gets SIGTERM, and only on Linux.
