@@ -45,7 +45,11 @@ def _check_target(ctx: click.Context, param: click.Parameter, value: str) -> Pat
     is_flag=True,
     help="Leave out the keys' history, which a restore discards anyway. etcd ignores this option.",
 )
-@click.option("--allow-stale", is_flag=True, help="Save without a quorum. The backup may then lack the latest writes.")
+@click.option(
+    "--allow-stale",
+    is_flag=True,
+    help="Save from the first node that answers, even without a quorum. The backup may then lack the latest writes.",
+)
 @click.option(
     "--no-confirm",
     is_flag=True,
@@ -64,8 +68,8 @@ def save(
 ) -> None:
     """Save a backup to FILE. It has every write that was acknowledged before the command began.
 
-    The backup comes from the first endpoint that reaches a quorum within --timeout. If that node fails after it has
-    begun to send, the command fails.
+    The backup comes from the first endpoint that reaches a quorum, for which each endpoint gets --timeout. If that node
+    fails after it has begun to send, the command fails.
 
     The node reads all its data once before it starts sending. FILE appears, with mode 600, only when the backup is
     verified and on disk, so a failed save leaves no partial file.
