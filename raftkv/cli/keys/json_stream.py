@@ -17,7 +17,7 @@ CHUNK_BYTES = 1 << 18
 # may only mean that a token continues in the next chunk.
 _LOOKAHEAD = 256
 # A longer value is not given to the JSON decoder at once, because the decoded objects can take 30 times its memory.
-# That way is the faster one, so the limit is above the largest entry that a node accepts by default.
+# That way is the faster one, so the limit leaves room for ordinary text of a node's default request size.
 _SHORT_CHARACTERS_MAX = 1 << 21
 # The most fields of a longer object. No format has an entry with more than six.
 _FIELDS_MAX = 16
@@ -135,7 +135,11 @@ class JsonStream:
                 raise _TooLong
             name = self._string(line, _SHORT_CHARACTERS_MAX).decode(errors="surrogatepass")
             self.expect(":")
-            if self.peek() == '"':
+            start = self.peek()
+            # No entry has nested values, and a wrong file's tables would add up to a lot of memory.
+            if start in ("[", "{"):
+                raise _TooLong
+            if start == '"':
                 data = self._string(line, room)
                 room -= len(data)
                 fields[name] = data.decode(errors="surrogatepass")

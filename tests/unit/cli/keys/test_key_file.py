@@ -140,9 +140,10 @@ def test_a_long_entry_may_be_cut_anywhere(monkeypatch: pytest.MonkeyPatch, ensur
         (b"a" * 2000 + b'"}', "too large for an entry"),
         (b'", "lease": "' + b"a" * 1500 + b'"}', "too large for an entry"),
         (b'", "lease": [' + b"1," * 500 + b"1]}", "too large for an entry"),
+        (b'", "lease": [1]}', "too large for an entry"),
         (b'"' + b', "lease": 0' * 20 + b"}", "too large for an entry"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_a_bad_long_entry_is_named_with_its_line(monkeypatch: pytest.MonkeyPatch, end: bytes, problem: str) -> None:
     """The limit applies to one entry, so the 2,400 bytes of good entries before it do not count."""
