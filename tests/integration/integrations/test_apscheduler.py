@@ -15,6 +15,7 @@ import base64
 import json
 import pickle
 import threading
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -28,6 +29,7 @@ from raftkv import Client, Closed, ConditionFailed, Json, OutcomeUnknown, Put, U
 from raftkv.integrations.apscheduler import JobStore
 from raftkv.recipes.blocking import Jobs
 from tests.integration.integrations.scheduled_work import fail, note, notes, wait_for
+from tests.support.schedulers import shut_down
 from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.integration
@@ -61,7 +63,7 @@ def start(blocking_client):
     yield start
     for scheduler in started:
         if scheduler.running:
-            scheduler.shutdown()
+            shut_down(scheduler)
 
 
 @pytest.fixture
@@ -119,7 +121,7 @@ def test_each_firing_runs_once_and_a_paused_scheduler_only_adds(start, jobs):
     until(lambda: jobs.get("app/a%2Fb").runner is None)
     for worker in workers:
         worker.shutdown()
-    steps = sorted(round((time - first).total_seconds() / 0.05) for _, time in start.ran)
+    steps = sorted(round((moment - first).total_seconds() / 0.05) for _, moment in start.ran)
     assert steps == list(range(len(steps)))
 
 
@@ -165,7 +167,7 @@ def test_lost_answers_and_late_copies_change_nothing(start, blocking_client, end
             with pytest.raises(ConditionFailed):
                 lossy.loop_thread.run(put(*arguments, **options))
         assert [job.name for job in scheduler.get_jobs()] == ["second"]
-        scheduler.shutdown()
+        shut_down(scheduler)
 
 
 def test_a_claim_that_the_scheduler_has_not_taken_is_given_back(start, blocking_client):
@@ -226,6 +228,19 @@ def test_a_process_that_cannot_start_a_job_leaves_it_to_another(start, jobs, cap
     new.add_job(int, "date", run_date=PAST, id="report", executor="reports")
     assert settle(start, new, 1) == [("report", PAST)]
     assert "this process resigns" in caplog.text
+
+
+def test_a_one_off_job_may_end_before_the_scheduler_has_removed_it(start):
+    """The fixture then shuts the scheduler down, and an error in the scheduler's thread would fail the test."""
+
+    class Lingering(ThreadPoolExecutor):
+        def submit_job(self, job, run_times):
+            super().submit_job(job, run_times)
+            time.sleep(0.5)
+
+    start(executors={"default": Lingering()}).add_job(int, "date", run_date=PAST, id="once")
+    until(lambda: start.ran)
+    assert start.ran == [("once", PAST)]
 
 
 def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path, caplog):

@@ -21,6 +21,7 @@ from apscheduler.schedulers.background import BackgroundScheduler
 from raftkv.integrations.apscheduler import JobStore, dispatcher
 from raftkv.integrations.apscheduler.states import State
 from raftkv.recipes.blocking import JobGroup
+from tests.support.schedulers import shut_down
 from tests.support.waiting import until
 
 # A job with this trigger is due at once, and then not before the year 2100.
@@ -64,7 +65,7 @@ def scheduler(group):
     scheduler = BackgroundScheduler(jobstores={"default": store}, job_defaults={"misfire_grace_time": None})
     scheduler.start()
     yield scheduler
-    scheduler.shutdown()
+    shut_down(scheduler)
 
 
 @pytest.mark.slow
