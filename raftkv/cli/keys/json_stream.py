@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 from raftkv.cli.common.user_input import RECORD_BYTES_MAX
-from raftkv.common.user_text import decode
+from raftkv.common.user_text import decode, excerpt
 
 CHUNK_BYTES = 1 << 18
 # The number of characters that are buffered ahead of the position. A syntax error this close to the end of the buffer
@@ -39,6 +39,11 @@ class BadInput(Exception):
 
 class _TooLong(Exception):
     """Raised when a value exceeds the limit of the method that reads it."""
+
+
+def _not_an_entry(line: int, problem: str) -> BadInput:
+    limit = f"{RECORD_BYTES_MAX >> 20} MiB"
+    return BadInput(line, f"{problem}; an entry has one key and one value of up to {limit} in all")
 
 
 class JsonStream:
@@ -77,11 +82,11 @@ class JsonStream:
         line = self.line
         with contextlib.suppress(_TooLong):
             return self._short_value()
-        if start == "{":
-            with contextlib.suppress(_TooLong):
-                return self._long_object(line)
-        limit = f"{RECORD_BYTES_MAX >> 20} MiB"
-        raise BadInput(line, f"this is too large for an entry, which has one key and one value of up to {limit} in all")
+        if start != "{":
+            raise _not_an_entry(line, "expected an object")
+        with contextlib.suppress(_TooLong):
+            return self._long_object(line)
+        raise _not_an_entry(line, "this is too large")
 
     def items(self, brackets: str) -> Iterator[None]:
         """Yield once before each item of an array or object. The caller must read the item.
@@ -132,13 +137,13 @@ class JsonStream:
         room = RECORD_BYTES_MAX
         for count, _ in enumerate(self.items("{}")):
             if count == _FIELDS_MAX:
-                raise _TooLong
+                raise _not_an_entry(line, f"this object has more than {_FIELDS_MAX} fields")
             name = self._string(line, _SHORT_CHARACTERS_MAX).decode(errors="surrogatepass")
             self.expect(":")
             start = self.peek()
             # No entry has nested values, and a wrong file's tables would add up to a lot of memory.
             if start in ("[", "{"):
-                raise _TooLong
+                raise _not_an_entry(line, f"the field {excerpt(name)!r} holds a list or an object")
             if start == '"':
                 data = self._string(line, room)
                 room -= len(data)

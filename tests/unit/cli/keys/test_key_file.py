@@ -137,11 +137,11 @@ def test_a_long_entry_may_be_cut_anywhere(monkeypatch: pytest.MonkeyPatch, ensur
         (b'\n"}', "control character"),
         (rb'\ud83d"}', "'value' is not valid Unicode"),
         (b'", 5: 6}', "not valid JSON"),
-        (b"a" * 2000 + b'"}', "too large for an entry"),
-        (b'", "lease": "' + b"a" * 1500 + b'"}', "too large for an entry"),
-        (b'", "lease": [' + b"1," * 500 + b"1]}", "too large for an entry"),
-        (b'", "lease": [1]}', "too large for an entry"),
-        (b'"' + b', "lease": 0' * 20 + b"}", "too large for an entry"),
+        (b"a" * 2000 + b'"}', "too large; an entry has"),
+        (b'", "lease": "' + b"a" * 1500 + b'"}', "too large; an entry has"),
+        (b'", "lease": [' + b"1," * 500 + b"1]}", "'lease' holds a list or an object"),
+        (b'", "lease": [1]}', "'lease' holds a list or an object"),
+        (b'"' + b', "lease": 0' * 20 + b"}", "more than 16 fields"),
     ],
     ids=range(11),
 )
@@ -151,3 +151,9 @@ def test_a_bad_long_entry_is_named_with_its_line(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(json_stream, "RECORD_BYTES_MAX", 2000)
     with pytest.raises(BadInput, match=f"^line 101: .*{problem}"):
         read(GOOD * 100 + b'{"key": "k", "value": "' + b"a" * 1000 + end)
+
+
+def test_a_long_list_in_place_of_an_entry_is_not_called_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_stream, "_SHORT_CHARACTERS_MAX", 100)
+    with pytest.raises(BadInput, match=r"^line 1: expected an object; an entry has"):
+        read(b"[[" + b"1," * (4 * json_stream.CHUNK_BYTES) + b"1]]")
