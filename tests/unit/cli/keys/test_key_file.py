@@ -156,4 +156,4 @@ def test_a_bad_long_entry_is_named_with_its_line(monkeypatch: pytest.MonkeyPatch
 def test_a_long_list_in_place_of_an_entry_is_not_called_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(json_stream, "_SHORT_CHARACTERS_MAX", 100)
     with pytest.raises(BadInput, match=r"^line 1: expected an object; an entry has"):
-        read(b"[[" + b"1," * (4 * json_stream.CHUNK_BYTES) + b"1]]")
+        read(b"[[" + b"1," * 1000 + b"1]]")
