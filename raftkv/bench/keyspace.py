@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.bench.callers import share_out
 from raftkv.client import AsyncClient, LeaseNotFound, Put
-from raftkv.client.kv import TXN_OPS_MAX
+from raftkv.client.txn import TXN_OPS_MAX
 from raftkv.common.randomness import RANDOM
 
 # A key's number has seven digits, which limits the number of keys.

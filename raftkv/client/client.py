@@ -26,7 +26,6 @@ from typing import Any, Final, Self, TypeVar
 from raftkv.client.auth import Auth
 from raftkv.client.calls.authenticate import authenticate
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.calls.holds import Holds
 from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.tracing import CallTracer
@@ -435,9 +434,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         Raises:
             RaftkvError: the call failed.
         """
-        self._context.pool.shared(Holds).note(request)
         with requests_as(Role.LOCK_WAIT) if method.path == LOCK.path else nullcontext():
-            return await self._context.call(method, request, purpose, timeout)
+            return await self._context.write(method, request, timeout, purpose)
 
     async def stream(
         self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: TimeoutArg = None

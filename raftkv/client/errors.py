@@ -7,7 +7,9 @@
     │  └─ AuthError       the caller is not authorized
     │                     (Unauthenticated, PermissionDenied)
     ├─ ConditionFailed    a precondition does not hold
-    │                     (LeaseNotFound, LeaseLost, LockLost, SessionExpired)
+    │                     (LeaseNotFound, LeaseLost, SessionExpired)
+    ├─ LockLost           the caller no longer holds its lock, and must stop the work that needs it
+    │                     (NotLeading)
     ├─ Unavailable        the request was not executed, and is safe to retry
     │                     (NoLeader, LeaderChanged, Overloaded, DeadlineExceeded)
     ├─ OutcomeUnknown     a write was sent and may have been executed; its response did not arrive
@@ -162,8 +164,16 @@ class LeaseLost(ConditionFailed):
     """A lease was not kept alive in time or was revoked. Its keys have been deleted, or soon will be."""
 
 
-class LockLost(ConditionFailed):
-    """The lock is not held, for example because its lease expired. A write that required the lock had no effect."""
+class LockLost(RaftkvError):
+    """The lock is not held, for example because its lease expired. A write that required the lock had no effect.
+
+    This is no `ConditionFailed`, because reading again and retrying cannot help.
+
+    Attributes:
+        key: the lock's key, or b"" if it is unknown.
+    """
+
+    key: bytes = b""
 
 
 class NotLeading(LockLost):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftkv.client.blocking.client import confirm_backup, snapshot_for_backup
     from raftkv.client.calls.attempt import Attempt
     from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, error_from_fault, fault_from_rpc_error
-    from raftkv.client.calls.guards import unwrap_guarded, wrap_in_guards
+    from raftkv.client.calls.guards import refuse_deleting_guards, unwrap_guarded, wrap_in_guards
     from raftkv.client.calls.one_node import call_endpoint, prepare_stream
     from raftkv.client.calls.retry import Retries
     from raftkv.client.calls.single_call import call_once
@@ -55,19 +55,19 @@ if TYPE_CHECKING:
         Unavailable,
     )
     from raftkv.client.keys import FROM_KEY, prefix_end
-    from raftkv.client.kv import TXN_OPS_MAX
     from raftkv.client.methods import Method, RequestT, ResponseT
     from raftkv.client.new_file import O_BINARY, NewFile, write_all
     from raftkv.client.snapshot_check import SnapshotCheck
     from raftkv.client.snapshot_stream import SnapshotPart
     from raftkv.client.status_errors import alarms_in, conditions_in, other_errors
+    from raftkv.client.txn import TXN_OPS_MAX
 
 _NAMES_BY_MODULE: Final = {
     "auth": ("Access", "PERMISSION_TYPES"),
     "blocking.client": ("confirm_backup", "snapshot_for_backup"),
     "calls.attempt": ("Attempt",),
     "calls.faults": ("Fault", "NO_ANSWER", "STREAM_ENDED", "error_from_fault", "fault_from_rpc_error"),
-    "calls.guards": ("unwrap_guarded", "wrap_in_guards"),
+    "calls.guards": ("refuse_deleting_guards", "unwrap_guarded", "wrap_in_guards"),
     "calls.one_node": ("call_endpoint", "prepare_stream"),
     "calls.retry": ("Retries",),
     "calls.single_call": ("call_once",),
@@ -101,7 +101,7 @@ _NAMES_BY_MODULE: Final = {
         "Unavailable",
     ),
     "keys": ("FROM_KEY", "prefix_end"),
-    "kv": ("TXN_OPS_MAX",),
+    "txn": ("TXN_OPS_MAX",),
     "methods": ("Method", "RequestT", "ResponseT"),
     "new_file": ("NewFile", "O_BINARY", "write_all"),
     "snapshot_check": ("SnapshotCheck",),

@@ -19,13 +19,14 @@ from raftkv.client.connections.breaker import Breaker
 from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.host_checks import has_green_threads
 from raftkv.client.coordination import expiry
-from raftkv.client.coordination.base_lock import Acquisition, BaseLock, body_of, is_known_lost
+from raftkv.client.coordination.acquisition import Acquisition
+from raftkv.client.coordination.base_lock import BaseLock, body_of, guard_work_by, is_known_lost
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lease_scope import LeaseScope
 from raftkv.client.coordination.lock import lock_queue
 from raftkv.client.coordination.loss import KEY_GONE, KEY_GONE_REASON, Loss, LossCause
-from raftkv.client.coordination.nesting import Place
+from raftkv.client.coordination.open_blocks import Place, outside_blocks
 from raftkv.client.deadline_scope import (
     DeadlineScope,
     TimeIsUp,
@@ -38,7 +39,7 @@ from raftkv.client.deadline_scope import (
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import Default, check_seconds, repeatable_timeout
 from raftkv.client.slips import must_use
-from raftkv.client.txn import GuardArg, guards_of
+from raftkv.client.txn import GuardArg, guard_of, guards_of
 
 __all__ = [  # noqa: RUF022 - by subject
     # Helpers that check and convert arguments and values.
@@ -47,6 +48,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "GuardArg",
     "check_seconds",
     "check_ttl",
+    "guard_of",
     "guards_of",
     "must_use",
     "to_bytes",
@@ -64,11 +66,13 @@ __all__ = [  # noqa: RUF022 - by subject
     "body_of",
     "clock",
     "expiry",
+    "guard_work_by",
     "is_closing",
     "is_known_lost",
     "notice_shutdown",
     "keep_while_blocked",
     "lock_queue",
+    "outside_blocks",
     # Helpers that enforce the caller's `deadline` block.
     "DeadlineScope",
     "TimeIsUp",

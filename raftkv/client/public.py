@@ -30,7 +30,7 @@ from raftkv.client.connections.events import LeaderSeen as LeaderSeen
 from raftkv.client.connections.pool import ClientStats as ClientStats
 from raftkv.client.connections.pool import ConnectionState as ConnectionState
 from raftkv.client.connections.tls import TLS as TLS
-from raftkv.client.coordination.base_lock import LockState as LockState
+from raftkv.client.coordination.acquisition import LockState as LockState
 from raftkv.client.coordination.election import Election as Election
 from raftkv.client.coordination.election import Leadership as Leadership
 from raftkv.client.coordination.lease import Lease as Lease

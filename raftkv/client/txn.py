@@ -21,11 +21,13 @@ from typing import Any, Final, Generic, NoReturn, Protocol, Self, TypeAlias, Typ
 from raftkv._pb import kv_pb2
 from raftkv.client.errors import InvalidRequest
 from raftkv.client.keys import LeaseArg, Namespace, Text, lease_id_of, to_bytes
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.options import DEFAULT, Default, TimeoutArg
 from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult, TxnResult
 from raftkv.client.slips import UngrantedId
 
 Compare = kv_pb2.Compare
+# The default limit of raftkv and etcd on the number of operations in a transaction.
+TXN_OPS_MAX: Final = 128
 _OPERATORS: Final = {"==": Compare.EQUAL, "!=": Compare.NOT_EQUAL, "<": Compare.LESS, ">": Compare.GREATER}
 # The values that mean "not set" for a numeric argument. Other false values, such as "", must raise TypeError.
 _UNSET: Final = (0, None)
@@ -187,11 +189,12 @@ class Guard:
     """The condition that a lock is still held, for the `guards` of a write. `Lock.guard` returns it.
 
     The cluster checks the condition together with the write. If the lock was lost, the write changes nothing and raises
-    `LockLost`.
+    `LockLost`. A write inside a lock's block has that lock's guard by default.
 
     ```python
-    with client.lock("report") as lock:
-        client.put("reports/latest", "done", guards=[lock.guard()])
+    lock = client.lock("report").acquire()
+    client.put("reports/latest", "done", guards=[lock.guard()])
+    lock.release()
     ```
     """
 
@@ -199,10 +202,6 @@ class Guard:
     """The lock's full key, which already starts with the client's namespace prefix."""
     token: int
     """The lock's fencing token, which is the create revision of its key."""
-
-    def _to_pb(self) -> kv_pb2.Guard:
-        """Convert to an entry for the `guards` field of a request."""
-        return kv_pb2.Guard(key=self.key, token=self.token)
 
     def _compare(self) -> kv_pb2.Compare:
         """Convert to a transaction condition, which etcd supports too."""
@@ -223,16 +222,21 @@ GuardArg: TypeAlias = Guard | _HasGuard
 
 Examples are a lock, a leadership, an election, and the recipes' `Permit`, `Claim`, `ScheduledRun` and `Attempt`.
 """
-Guards: TypeAlias = GuardArg | Iterable[GuardArg]
-"""The argument `guards`: one `GuardArg`, or several."""
+Guards: TypeAlias = GuardArg | Iterable[GuardArg] | Default
+"""The argument `guards`: one `GuardArg`, or several. `DEFAULT` means the locks whose blocks the caller is inside."""
 
 
-def guards_of(guards: Any) -> tuple[Guard, ...]:
-    """Convert a `guards` argument to a tuple of `Guard` objects. Raise LockLost for a lock that is not held."""
+def guards_of(guards: Any) -> tuple[Guard, ...] | Default:
+    """Convert a `guards` argument to a tuple of `Guard` objects. Raise LockLost for a lock that is not held.
+
+    `DEFAULT` stays as it is, because the default guards are read anew for each request.
+    """
+    if isinstance(guards, Default):
+        return guards
     if not guards:
         return ()
     is_several = isinstance(guards, Iterable) and not isinstance(guards, str | bytes)
-    return tuple(map(_guard_of, guards if is_several else [guards]))
+    return tuple(map(guard_of, guards if is_several else [guards]))
 
 
 def guards_to_keep(guards: Any) -> Guards:
@@ -248,7 +252,8 @@ def guards_to_keep(guards: Any) -> Guards:
     return cast("Guards", guards) if is_plain else found
 
 
-def _guard_of(given: Any) -> Guard:
+def guard_of(given: Any) -> Guard:
+    """Return the guard of one `GuardArg`. Raise LockLost for a lock that is not held."""
     # An object with a `token` is a `Guard`, or the protobuf message of a guard.
     if hasattr(given, "token"):
         return given  # type: ignore[no-any-return]

@@ -31,7 +31,8 @@ from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv.client import clock
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.coordination.base_lock import Acquisition, BaseLock
+from raftkv.client.coordination.acquisition import Acquisition
+from raftkv.client.coordination.base_lock import BaseLock
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.keepalive import LeaseKeepAlive
 from raftkv.client.coordination.revoker import Revoker

@@ -66,11 +66,13 @@ def commit_guarded(
             the request is sent as an ordinary write.
     Raises:
         click.ClickException: a lock is no longer held. Nothing was written.
+        InvalidRequest: the request deletes a range that contains the key of a guard.
     """
     from raftkv._pb import kv_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.for_cli import RoutingPurpose, methods, unwrap_guarded, wrap_in_guards
+    from raftkv.client.for_cli import RoutingPurpose, methods, refuse_deleting_guards, unwrap_guarded, wrap_in_guards
 
+    refuse_deleting_guards(request, [guard.key for guard in guards])
     guarded = wrap_in_guards(request, [kv_pb2.Guard(key=guard.key, token=guard.token) for guard in guards])
     if long_task:
         from raftkv.cli.long_calls import write_to_cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.client.coordination.base_lock import Acquisition, LockState
+from raftkv.client.coordination.acquisition import Acquisition, LockState
 from raftkv.host_process import ctrl_c, real_time
 
 # `wait` sleeps at least this long between two checks of whether the lease has expired, unless its timeout ends sooner.

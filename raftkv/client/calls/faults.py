@@ -195,6 +195,7 @@ _BY_ETCD_TEXT: Final[dict[str, tuple[FaultKind, str, bool]]] = {
     "mvcc: required revision has been compacted": (FaultKind.COMPACTED, "COMPACTED", True),
     "mvcc: required revision is a future revision": (FaultKind.FUTURE_REVISION, "FUTURE_REVISION", True),
     "request is too large": (FaultKind.TOO_LARGE, "REQUEST_TOO_LARGE", True),
+    "too many operations in txn request": (FaultKind.INVALID, "TOO_MANY_OPS", True),
     "mvcc: database space exceeded": (FaultKind.NO_SPACE, "NO_SPACE", True),
     "requested lease not found": (FaultKind.CONDITION, "LEASE_NOT_FOUND", True),
     "lease already exists": (FaultKind.CONDITION, "LEASE_EXISTS", True),

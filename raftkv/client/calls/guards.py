@@ -1,4 +1,4 @@
-"""Converts the guards of a request to transaction comparisons, which no server can ignore.
+"""Checks the guards of a request, and converts them to transaction comparisons, which no server can ignore.
 
 A guard makes a write conditional on a lock that must still be held. etcd and its gRPC proxy drop the `guards` field and
 apply the write anyway. So the client sends that field only on a session stream. Only raftkv serves such a stream, and a
@@ -7,13 +7,53 @@ proxy cannot decode and alter the requests in it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Final
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, Guard, PutRequest, TxnRequest, TxnResponse
 from raftkv.client.errors import InvalidRequest, LockLost
 
 GUARDED_REQUESTS: Final = (PutRequest, DeleteRangeRequest, TxnRequest)
+# The most guards that a node accepts in the `guards` field of a request.
+GUARDS_MAX: Final = 8
+
+
+def writes_in(request: object, response: Any = None) -> Iterator[PutRequest | DeleteRangeRequest]:
+    """Yield the puts and deletions of `request`. Given its `response`, leave out the branches that were not taken."""
+    if isinstance(request, PutRequest | DeleteRangeRequest):
+        yield request
+    elif isinstance(request, TxnRequest):
+        if response is None:
+            ops = request.success[:] + request.failure[:]
+        else:
+            ops = (request.success if response.succeeded else request.failure)[:]
+        for index, op in enumerate(ops):
+            kind = op.WhichOneof("request")
+            if kind == "request_txn":
+                yield from writes_in(op.request_txn, response and response.responses[index].response_txn)
+            elif kind in ("request_put", "request_delete_range"):
+                yield getattr(op, kind)
+
+
+def covers(delete: DeleteRangeRequest, key: bytes) -> bool:
+    """Return whether `delete` is the deletion of a range that contains `key`."""
+    end = delete.range_end
+    return delete.key <= key and (key < end or end == b"\0")
+
+
+def refuse_deleting_guards(request: PutRequest | DeleteRangeRequest | TxnRequest, lock_keys: Iterable[bytes]) -> None:
+    """Raise InvalidRequest if `request` deletes a range that contains the key of one of the locks that guard it."""
+    if isinstance(request, PutRequest):
+        return
+    ranges = [each for each in writes_in(request) if isinstance(each, DeleteRangeRequest) and each.range_end]
+    for key in lock_keys if ranges else ():
+        if any(covers(each, key) for each in ranges):
+            raise InvalidRequest(
+                f"the range to delete contains {key.decode('utf-8', 'backslashreplace')!r}, the key of a lock that "
+                "guards this write, so a second holder could get in; nothing was deleted. Rename the lock or the data, "
+                "so that the lock's name lies outside the range",
+                code="DELETES_LOCK",
+            )
 
 
 def refuse_nested_guards(request: TxnRequest) -> None:

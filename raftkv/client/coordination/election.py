@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import AsyncIterator
-from types import TracebackType
 from typing import TYPE_CHECKING
 
 from raftkv._pb import kv_pb2
@@ -128,14 +127,14 @@ class Leadership(Lock):
 
     A candidacy works like a `Lock`, and the candidate that holds it is the leader. When the leader notices that it has
     lost the leadership, the body of the `async with` is cancelled, and the block raises `NotLeading`, a subclass of
-    `LockLost`. The leader may notice a loss late, so pass the leadership in the `guards` of each write. The cluster
-    then rejects a former leader's writes.
+    `LockLost`. The leader may notice a loss late, so the leadership guards the writes of its block, as a lock does.
+    The cluster then rejects a former leader's writes.
 
     This class is for asyncio. Its blocking twin is `raftkv.BlockingLeadership`.
 
     ```python
     async with client.election("scheduler").campaign("10.0.0.7:8080") as leadership:
-        await client.put("schedule/next", "02:30", guards=[leadership])
+        await client.put("schedule/next", "02:30")
         await leadership.proclaim("10.0.0.7:9090")  # changes the published value
     ```
     """
@@ -161,11 +160,9 @@ class Leadership(Lock):
         self._forget()
         super()._abandon(acquisition)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def _end_block(self, error: BaseException | None) -> None:
         self._forget()
-        await super().__aexit__(kind, error, traceback)
+        await super()._end_block(error)
 
     async def proclaim(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Change the published value.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftkv.client.coordination.interruption import Interruption
 
 if TYPE_CHECKING:
-    from raftkv.client.coordination.base_lock import Acquisition
+    from raftkv.client.coordination.acquisition import Acquisition
 
 
 class LeaseScope:

@@ -31,3 +31,4 @@ class Loss:
 
 KEY_GONE_REASON: Final = "its key is gone"
 KEY_GONE: Final = Loss(LossCause.KEY_GONE, KEY_GONE_REASON)
+OWN_DOING: Final = Loss(LossCause.KEY_GONE, "its own client has deleted its key or revoked its lease")

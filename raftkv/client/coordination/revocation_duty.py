@@ -182,18 +182,13 @@ class RevocationDuty:
         The caller must then call `delegate` if this method has raised or the state is IN_DOUBT.
         """
         budget = TimeoutBudget(timeout_from(timeout, self.context.timeout), extended_total_s)
-        request = lease_pb2.LeaseRevokeRequest(ID=self.lease_id)
         try:
             # This is cleanup, so it must run even if an enclosing deadline has passed or the client is closing.
             with no_deadline(), requests_as(Role.FOLLOW_UP):
-                await call_repeatable(self.context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
+                await _revoke(self.context, self.lease_id, budget)
         except LeaseNotFound:
             may_be_own_doing = budget.has_repeated or self._state is DutyState.DELEGATED
             self.found_gone_at = math.inf if may_be_own_doing else clock.now()
-        else:
-            # The program may have passed the lease of one of its own locks to `keep_alive`. That lock must know that
-            # its own client has revoked the lease.
-            self.context.pool.shared(Holds).note(request)
         if self._state is DutyState.IN_DOUBT:
             self._grants -= 1
 
@@ -210,7 +205,7 @@ class RevocationDuty:
         if self.is_adopted and not pool.closed:
             # The adopted lease may belong to one of this client's own locks. That lock must know that its own client is
             # revoking the lease.
-            pool.shared(Holds).note(lease_pb2.LeaseRevokeRequest(ID=self.lease_id))
+            pool.shared(Holds).expect(lease_pb2.LeaseRevokeRequest(ID=self.lease_id))
         revoke_in_background(
             self.context, self.lease_id, ttl_s, grants=self._grants, is_grant_in_doubt=is_in_doubt, name=self._name
         )
@@ -243,7 +238,12 @@ def revoke_in_background(
 
 async def _try_to_revoke(context: ClientContext, id: int) -> None:
     timeout = timeout_from(revoke_timeout_s(context), context.timeout)
+    await _revoke(context, id, TimeoutBudget(timeout, REVOKE_EXTENDED_S))
+
+
+async def _revoke(context: ClientContext, id: int, budget: TimeoutBudget) -> None:
     request = lease_pb2.LeaseRevokeRequest(ID=id)
-    await call_repeatable(
-        context, LEASE_REVOKE, request, RoutingPurpose.WRITE, TimeoutBudget(timeout, REVOKE_EXTENDED_S)
-    )
+    call = call_repeatable(context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
+    # The program may have passed the lease of one of its own locks to `keep_alive`. That lock must know that its own
+    # client has revoked the lease.
+    await context.pool.shared(Holds).follow(request, call)

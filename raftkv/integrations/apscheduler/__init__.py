@@ -268,7 +268,7 @@ class JobStore(BaseJobStore):
                 new = replace(change(old), write=token)
                 ttl = None if new.job else REMEMBER_S
                 revision = item.mod_revision if item else 0
-                client.put(key, msgspec.json.encode(new), ttl=ttl, if_revision=revision)
+                client.put(key, msgspec.json.encode(new), ttl=ttl, if_revision=revision, guards=())
                 return
             except ConditionFailed:
                 continue

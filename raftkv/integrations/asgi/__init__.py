@@ -37,6 +37,7 @@ from raftkv import (
     ConfigError,
     Duration,
     Guard,
+    LockLost,
     LockTimeout,
     OutcomeUnknown,
     QuotaExceeded,
@@ -298,7 +299,7 @@ class IdempotencyMiddleware:
             is_late = isinstance(error, TimeIsUp) and exchange.guard is not None
             if (problem := _problem_for(OutcomeUnknown(str(error)) if is_late else error, id)) is None:
                 raise
-            if isinstance(error, ConditionFailed):
+            if isinstance(error, (ConditionFailed, LockLost)):
                 await _release(client, exchange.guard)
             await problem.response(self._docs_url).send_to(send)
             exchange.discard(perhaps_stored=is_late or isinstance(error, (OutcomeUnknown, Closed)))
@@ -636,7 +637,7 @@ def _problem_for(error: RaftkvError, id: str) -> _Problem | None:
         return _Problem(422, "KEY_REUSED", "This Idempotency-Key was used for another request or other credentials.")
     if error.code == "CONDITION_FAILED":
         return _Problem(409, "CONFLICT", "The data changed while the request ran. Retry with the same Idempotency-Key.")
-    if isinstance(error, (Unavailable, OutcomeUnknown, ConditionFailed, QuotaExceeded, Closed)):
+    if isinstance(error, (Unavailable, OutcomeUnknown, ConditionFailed, LockLost, QuotaExceeded, Closed)):
         LOG.warning("raftkv asgi: request %r gets 503: %r", id, error)
         return _Problem(503, "UNAVAILABLE", "The request could not be recorded. Retry with the same Idempotency-Key.")
     return None

@@ -187,7 +187,7 @@ class Etcd3Client(WatchCalls):
     @translated()
     def put(self, key: Text, value: Text, lease: Lease | int | None = None, prev_kv: bool = False) -> PutResponse:
         """Write a key."""
-        return PutResponse.of(self.sdk.put(key, value, lease=lease_to_id(lease), prev=prev_kv))
+        return PutResponse.of(self.sdk.put(key, value, lease=lease_to_id(lease), prev=prev_kv, guards=()))
 
     def put_if_not_exists(self, key: Text, value: Text, lease: Lease | int | None = None) -> bool:
         """Create a key. Return False if it exists."""
@@ -200,7 +200,7 @@ class Etcd3Client(WatchCalls):
     @translated()
     def delete(self, key: Text, prev_kv: bool = False, return_response: bool = False) -> bool | DeleteRangeResponse:
         """Delete a key, and return whether it existed. With `return_response`, return the whole response instead."""
-        result = self.sdk.delete(key, prev=prev_kv)
+        result = self.sdk.delete(key, prev=prev_kv, guards=())
         return DeleteRangeResponse.of(result) if return_response else result.deleted > 0
 
     @translated()
@@ -210,7 +210,7 @@ class Etcd3Client(WatchCalls):
         # its data.
         if not prefix:
             raise ValueError("prefix: must not be empty, because that would delete all keys")
-        return DeleteRangeResponse.of(self.sdk.delete(prefix, prefix=True))
+        return DeleteRangeResponse.of(self.sdk.delete(prefix, prefix=True, guards=()))
 
     @translated()
     def transaction(
@@ -221,7 +221,7 @@ class Etcd3Client(WatchCalls):
         Return whether the conditions held, and a list with one result for each operation that ran. The result of a get
         is a list of (value, metadata) pairs. Any other result is a `ResponseOp`.
         """
-        result = self.sdk.commit(Transactions.txn(compare, success, failure))
+        result = self.sdk.commit(Transactions.txn(compare, success, failure), guards=())
         responses = map(ResponseOp.of, result.results)
         return result.succeeded, [
             op.response_range.pairs() if op.HasField("response_range") else op for op in responses

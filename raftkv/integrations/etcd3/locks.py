@@ -80,7 +80,7 @@ class Lock:
         sdk = self.etcd_client.sdk
         grant = sdk.grant_lease(max(self.ttl, 1))
         try:
-            sdk.put(self.key, self.uuid, lease=grant.id, if_absent=True)
+            sdk.put(self.key, self.uuid, lease=grant.id, if_absent=True, guards=())
         except BaseException as error:
             # Each attempt has its own lease. Revoking that lease deletes the key if the put was applied, and makes the
             # put fail if it is still in flight.
@@ -102,7 +102,7 @@ class Lock:
         """Release the lock. Return False if this object no longer held it."""
         sdk = self.etcd_client.sdk
         key = Key(self.key)
-        delete = sdk.txn().when(key.value == self.uuid).then(Delete(self.key))
+        delete = sdk.txn(guards=()).when(key.value == self.uuid).then(Delete(self.key))
         # Also compare the lease, so that a delayed duplicate of this request cannot release the lock after this object
         # has acquired it again.
         if self.lease is not None:

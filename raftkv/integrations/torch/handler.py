@@ -200,7 +200,7 @@ class Handler(rendezvous.RendezvousHandler):
         raise rendezvous.RendezvousClosedError(f"the run {self.get_run_id()!r} has ended")
 
     def _write(self, when: list[Comparison], then: list[Op], deadline: float) -> None:
-        commit = self._client.txn().when(*when).then(*then).commit
+        commit = self._client.txn(guards=()).when(*when).then(*then).commit
         try:
             persist(commit, deadline)
         except LeaseNotFound:
@@ -225,7 +225,7 @@ class Handler(rendezvous.RendezvousHandler):
                 with contextlib.suppress(LeaseNotFound):
                     self._client.revoke_lease(self._lease.id)
                 nobody = Key(CONTROL + AGENTS, prefix=True).version == 0
-                self._client.txn().when(nobody).then(Delete(STORE, prefix=True)).commit()
+                self._client.txn(guards=()).when(nobody).then(Delete(STORE, prefix=True)).commit()
             except Closed:
                 # The client is closed, so this agent has already left.
                 return True

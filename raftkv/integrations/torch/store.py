@@ -193,7 +193,7 @@ class Store(dist.Store):
                 old = item.value if item else None
                 if (new := change(old)) == old:
                     return old
-                txn = self._client.txn().when(Key(key).mod_revision == (item.mod_revision if item else 0))
+                txn = self._client.txn(guards=()).when(Key(key).mod_revision == (item.mod_revision if item else 0))
                 write = Delete(key) if new is None else Put(key, new, self._lease.id)
                 txn = txn.then(write, Put(self._writer, token, self._lease.id)).otherwise(Get(key), Get(self._writer))
                 try:

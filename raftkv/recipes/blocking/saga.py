@@ -17,7 +17,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftkv.client import Client, Closed, Duration, LockLost, Text
-from raftkv.client.for_recipes import Wrapper, as_coroutine, cancel_on_caller_deadline, is_closing
+from raftkv.client.for_recipes import Wrapper, as_coroutine, cancel_on_caller_deadline, is_closing, outside_blocks
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.blocking.step_threads import StepThreads
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
@@ -317,7 +317,10 @@ class _Job:
         """Call the function, send its outcome to the loop thread, and return whether it succeeded."""
         call_in_loop = self.result.get_loop().call_soon_threadsafe
         try:
-            call_in_loop(self._set_outcome, call_synchronous(self._function, self._attempt), None)
+            # Another worker may resume the saga, so a step must not depend on the locks of this caller.
+            with outside_blocks():
+                result = call_synchronous(self._function, self._attempt)
+            call_in_loop(self._set_outcome, result, None)
         except Exception as error:  # noqa: BLE001
             # Every error of a step is passed to the saga, which decides whether to retry or compensate. But if the
             # caller's deadline has passed, raise here, so that the error does not count as a failed attempt.

@@ -43,7 +43,7 @@ class ShardedTask(Wrapper):
 
     def poll(shard: int, lock: raftkv.BlockingLock) -> None:
         while not lock.lost.wait(0.1):
-            client.put(f"offsets/{shard}", "17", guards=[lock])
+            client.put(f"offsets/{shard}", "17")
 
     with ShardedTask(client, "feeds", 4, poll):
         time.sleep(0.5)  # a service stays here
@@ -55,7 +55,7 @@ class ShardedTask(Wrapper):
         shards: the number of shards, which are then 0, 1 and so on, or a list of shard names of up to 200 bytes each.
             The limit is 1,024 shards. If processes have different lists, as during a deployment, each takes only shards
             from its own list.
-        work: called with a shard and its lock. Pass the lock in the `guards` of each write. If `work` raises or
+        work: called with a shard and its lock. The lock guards the writes of `work`. If `work` raises or
             returns, the process keeps the shard and calls `work` again after a pause. The pause doubles from 0.1 s to
             5 s, and is reset once a call has lasted 10 s. Exceptions are logged.
         owner: what `owners` and `raftkv locks` show for this process; by default `HOST:PID`.

@@ -25,7 +25,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import Wrapper, as_coroutine, check_ttl
+from raftkv.client.for_recipes import Wrapper, as_coroutine, check_ttl, guard_work_by
 from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.blocking.task_lock import STOPPED_REASON, TaskLock
@@ -78,16 +78,15 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     `work` is a plain function, which gets a `BlockingLeadership`. When `work` returns, this process resigns, and the
     next candidate runs its own `work`. If this process loses the leadership, `work` is not interrupted. Instead,
     `leadership.held` becomes False, `leadership.check()` raises, and `leadership.lost` is set. `work` must check one of
-    them and end, because the process cannot become a candidate again before then. An error is logged if `work` is still
-    running `ttl` seconds after the loss.
+    them and end, because the process becomes a candidate again only once `work` has returned or raised. An error is
+    logged if `work` is still running `ttl` seconds after the loss.
 
     `work` is asked to end in the same way when the task is stopped by `stop`, or by the end of a `with` block. SIGTERM
     also stops the task, provided that the main thread has started the task and the application does not handle the
     signal. The process then exits once it has resigned, or after 20 s.
 
     Call `run`, or use `with LeaderTask(...):` to run the task in the background until the block ends, for example in a
-    web framework's lifespan. In the background, an error of `work` is logged, and the task starts again. It also starts
-    again if `work` returns after the leadership was lost.
+    web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
 
     This class is for blocking code. Its asyncio twin is `raftkv.recipes.LeaderTask`.
 
@@ -96,7 +95,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
 
     def send_heartbeats(leadership: raftkv.BlockingLeadership) -> None:
         while not leadership.lost.wait(0.1):
-            client.put("scheduler/heartbeat", "alive", guards=[leadership])
+            client.put("scheduler/heartbeat", "alive")
 
     with LeaderTask(client, "scheduler", send_heartbeats):
         time.sleep(0.5)  # a service stays here
@@ -105,9 +104,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     Args:
         client: a client of a raftkv or etcd cluster.
         name: the name of the election.
-        work: called with the leadership each time this process becomes the leader. A process that was paused may write
-            before it notices that it no longer leads. `work` should therefore pass the leadership in the `guards` of
-            each write, which makes the cluster reject a former leader's writes.
+        work: called with the leadership each time this process becomes the leader. The leadership guards the writes
+            that `work` makes through `client`, so the cluster rejects those of a former leader.
         value: what `election.observe()` shows while this process is the leader; by default `HOST:PID`.
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
@@ -118,9 +116,9 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             stopped tasks.
 
     Each call of `work` gets a fresh copy of the context variables with which the task was started, such as an ORM's
-    connections or bound log fields. An enclosing `deadline` is not copied. The copy is shallow, so the calls share
-    objects such as a database session or the `decimal` context. Start the task outside any request or transaction, or
-    have `work` open its own session.
+    connections or bound log fields. An enclosing `deadline` or lock does not apply to `work`. The copy is shallow, so
+    the calls share objects such as a database session or the `decimal` context. Start the task outside any request or
+    transaction, or have `work` open its own session.
 
     Blocking API:
         To let `work` finish, call `run` instead of using a block. If leaving the block normally aborts `work` at its
@@ -207,7 +205,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     def _campaign_despite_errors(self) -> None:
         while True:
             try:
-                self._campaign_until_done(is_background=True)
+                self._campaign_until_done()
             except SystemExit:
                 # Log the exit, because SystemExit would otherwise end this thread silently.
                 LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", self._name)
@@ -273,13 +271,13 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         self._candidate = candidate
 
     def run(self) -> T | None:
-        """Call `work` whenever this process is the leader, until one call of `work` returns.
+        """Call `work` whenever this process is the leader, until one call of `work` returns as the leader.
 
         This process then resigns, and `run` returns the result of `work`. It returns None if `stop` was called before
-        this process became leader. If the leadership was lost before `work` returned, an error is logged too.
+        this process became leader.
 
-        This process campaigns again if `work` raises LockLost or NotLeading, or if `work` or a campaign cannot reach
-        the cluster.
+        This process campaigns again if `work` returns after a known loss of the leadership, if `work` raises LockLost
+        or NotLeading, or if `work` or a campaign cannot reach the cluster.
 
         Raises:
             Exception: any other error raised by `work`. This process resigns first.
@@ -301,7 +299,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
                     if self._retention is not None and self._retention.fence:
                         client.loop_thread.run(self._retention.task_has_ended())
 
-    def _campaign_until_done(self, *, is_background: bool = False) -> T | None:
+    def _campaign_until_done(self) -> T | None:
         policy = leader_task.CampaignPolicy(self._name, time.monotonic, self._pause_s)
         while True:
             # `_lead` adds to this list when `work` returns, because recording the run or resigning may still fail.
@@ -327,7 +325,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             finally:
                 self._was_aborted = self._leadership is not None and self._leadership.has_aborted
                 self._leadership = None
-            if results and policy.ends_after(results[0], is_background=is_background, is_stopping=self._is_stopping):
+            if results and policy.ends_after(results[0], is_stopping=self._is_stopping):
                 # A failure to resign is ignored, because the lease will expire anyway.
                 return results[0].result
             if self._is_stopping or self._stopped.wait(policy.next_campaign()):
@@ -340,7 +338,9 @@ class LeaderTask(Named, Wrapper, Generic[T]):
 
     def _call_work(self, leadership: _TaskLeadership) -> Returned[T]:
         with leadership.running(self._work_title):
-            result = self._user_context.copy().run(call_synchronous, self._work, leadership)
+            context = self._user_context.copy()
+            context.run(guard_work_by, leadership._lock)
+            result = context.run(call_synchronous, self._work, leadership)
         return Returned.now(result, self._client.async_client, leadership._lock)
 
     def _lead(self, leadership: _TaskLeadership, results: list[Returned[T]]) -> None:
@@ -394,7 +394,7 @@ class ScheduledTask(Named, Wrapper):
     import time
 
     def report(run: ScheduledRun) -> None:
-        client.put("reports/latest", str(run.time), guards=[run.guard])
+        client.put("reports/latest", str(run.time))
 
     with ScheduledTask(client, "report", report, every=1):  # or cron="30 2 * * *"
         time.sleep(1.5)  # a service stays here
@@ -403,8 +403,8 @@ class ScheduledTask(Named, Wrapper):
     Args:
         client: a raftkv or etcd client.
         name: processes that use the same name share the schedule.
-        work: called with a `ScheduledRun`. Pass `run.guard` in the `guards` of each write, so that the cluster rejects
-            a former leader's writes.
+        work: called with a `ScheduledRun`. The leadership guards the writes that `work` makes through `client`, so
+            the cluster rejects those of a former leader.
         every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
             `every=3600` runs on the hour.
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.

@@ -97,13 +97,13 @@ class Cache(BaseCache[V]):
         self._invalidate_locally(cache_key)
         # The source has already changed, so notify the other caches even after the caller's deadline.
         with no_deadline():
-            await self._client.put(self._changed_key, key_bytes(cache_key))
+            await self._client.put(self._changed_key, key_bytes(cache_key), guards=())
 
     async def invalidate_all(self) -> None:
         """Invalidate all keys in all caches."""
         self._invalidate_all_locally()
         with no_deadline():
-            await self._client.put(self._cleared_key, "")
+            await self._client.put(self._cleared_key, "", guards=())
 
     def changing(self, key: Text) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context manager to wrap around code that changes `key` at the source.
@@ -134,7 +134,7 @@ class Cache(BaseCache[V]):
         try:
             await grant_internal_lease(self._client, lease)
             marker = self._marker_prefix + b"%x/" % lease.id + key_bytes(key)
-            await self._client.put(marker, "", lease=lease.id)
+            await self._client.put(marker, "", lease=lease.id, guards=())
         except (OutcomeUnknown, LeaseNotFound) as error:
             # The caller's change has not begun, so the source is unchanged. Only the write of the cluster key `marker`
             # is in doubt.
@@ -146,7 +146,7 @@ class Cache(BaseCache[V]):
         # while this process was paused. Deleting a missing marker causes no watch event, so the other caches would not
         # invalidate `key`.
         try:
-            await self._client.txn().then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
+            await self._client.txn(guards=()).then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
         except RaftkvError as error:
             # Raising would wrongly suggest that the source was not changed.
             LOG.warning("raftkv cache: other caches will not drop %r until the writer's lease ends: %s", key, error)

@@ -86,9 +86,9 @@ class KeyCache(BaseCache[bytes]):
             if self._write_behind is not None and not self._client.is_raftkv:
                 await self._compare_and_swap(key_bytes(key), value)
             elif value is None:
-                await self._client.delete(key_bytes(key))
+                await self._client.delete(key_bytes(key), guards=())
             else:
-                await self._client.put(key_bytes(key), value)
+                await self._client.put(key_bytes(key), value, guards=())
         finally:
             # Even a failed call may have changed the key.
             self._invalidate_locally(key)

@@ -66,7 +66,7 @@ class Barrier(Named):
         """
         try:
             value = to_bytes(owner, "owner")
-            await self._client.put(self._key, value, lease=lease, if_absent=True, timeout=timeout)
+            await self._client.put(self._key, value, lease=lease, if_absent=True, guards=(), timeout=timeout)
         except ConditionFailed as error:
             if error.code != "CONDITION_FAILED":
                 # Only the code CONDITION_FAILED means that the barrier is already closed. Raise any other failure, such
@@ -81,7 +81,7 @@ class Barrier(Named):
         Raises:
             OutcomeUnknown, Unavailable: as in `AsyncClient.delete`.
         """
-        return (await self._client.delete(self._key, timeout=timeout)).deleted > 0
+        return (await self._client.delete(self._key, guards=(), timeout=timeout)).deleted > 0
 
     async def is_closed(self, *, timeout: TimeoutArg = DEFAULT) -> bool:
         """Return whether the barrier is closed now."""

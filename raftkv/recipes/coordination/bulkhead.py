@@ -110,6 +110,7 @@ class _Permit(RecipeLock):
     """One permit of a bulkhead, with the interface of a lock."""
 
     _noun_in_errors = "bulkhead"
+    _guards_block = False
 
     def __init__(self, bulkhead: Bulkhead, owner: Text, timeout: Duration | None) -> None:
         super().__init__(bulkhead._client, bulkhead._name, bulkhead._ttl_s, owner, timeout)

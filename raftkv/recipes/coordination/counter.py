@@ -79,7 +79,7 @@ class Counter(Named):
         *,
         at_least: int | None = None,
         at_most: int | None = None,
-        guards: Guards = (),
+        guards: Guards = DEFAULT,
         timeout: Duration | None = 30.0,
     ) -> int:
         """Add to the number. Return the number after this change.
@@ -93,7 +93,7 @@ class Counter(Named):
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
                 (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.
-            LockLost: a lock among `guards` is no longer held. Nothing was changed.
+            LockLost: a lock that guards the change is no longer held. Nothing was changed.
             DeadlineExceeded: every attempt conflicted with another change, and time ran out. Nothing was changed.
             OutcomeUnknown: the number may have been changed, as in `AsyncClient.put`.
             Unavailable: nothing was changed.
@@ -131,7 +131,7 @@ class Counter(Named):
                 if conflicts > 1:
                     current_item = await self._read(deadline)
 
-    async def set(self, value: int, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> None:
+    async def set(self, value: int, *, guards: Guards = DEFAULT, timeout: TimeoutArg = DEFAULT) -> None:
         """Set the number unconditionally. It raises the same errors as `AsyncClient.put`."""
         await self._client.put(self._key, str(self._whole(value)), guards=guards, timeout=timeout)
 

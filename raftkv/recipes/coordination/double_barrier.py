@@ -60,6 +60,7 @@ class DoubleBarrier(RecipeLock):
     """
 
     _noun_in_errors = "double barrier"
+    _guards_block = False
 
     def __init__(
         self,
@@ -135,8 +136,7 @@ class DoubleBarrier(RecipeLock):
         acquisition = self._current_acquisition()
         self._acquisition = None
         try:
-            # This call raises LockLost unless our place in the barrier is certainly still held.
-            acquisition.check()
+            _check_place(acquisition)
             await self._leave(acquisition)
         except BaseException:
             # Give up our place in the background.
@@ -154,7 +154,7 @@ class DoubleBarrier(RecipeLock):
                 # Our key is not the oldest, or it is the only key left.
                 break
             await acquisition.wait_for_key_event(newest.items[0].key, is_delete, after_revision=newest.revision)
-        acquisition.check()
+        _check_place(acquisition)
         # Releasing revokes our lease, which deletes our key.
         await acquisition.release()
         while (oldest := await self._read_party("create")).items:
@@ -170,3 +170,9 @@ class DoubleBarrier(RecipeLock):
         return await self._client.range(
             self._party_prefix, prefix=True, sort=sort, limit=1, keys_only=True, serializable=False
         )
+
+
+def _check_place(acquisition: RecipeAcquisition) -> None:
+    """Raise LockLost unless our place in the barrier is still held, or our own client has just given it up."""
+    if acquisition.must_report_loss or not acquisition.is_lost:
+        acquisition.check()

@@ -326,7 +326,7 @@ class JobGroup(Named):
 
     async def request(self, job: str) -> None:
         """Request an extra run of the job, as `Jobs.run_now` does. Use this to undo `claim_request`."""
-        await self._client.put(self._keys(job).requested, datetime.now(UTC).isoformat())
+        await self._client.put(self._keys(job).requested, datetime.now(UTC).isoformat(), guards=())
 
     async def claim_request(self, job: str) -> bool:
         """Remove the job's pending request from `Jobs.run_now`, and return whether this process must now run the job.
@@ -552,9 +552,9 @@ class JobGroup(Named):
             amend = Branches((Key(key).value == encode(run.entry),), (Put(key, encode(entry)),))
             # A failure of this write, for example because a quota is full, must not keep the job reserved.
             with contextlib.suppress(RaftkvError):
-                await until_answered(lambda: self._client.commit(amend))
+                await until_answered(lambda: self._client.commit(amend, guards=()))
         with contextlib.suppress(RaftkvError):
-            await until_answered(lambda: self._client.delete(run.reservation))
+            await until_answered(lambda: self._client.delete(run.reservation, guards=()))
 
 
 def _job_of(segment: str) -> str:

@@ -53,7 +53,7 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
             delete = Delete(runs[0].key if runs else keys.record)
         else:
             return False
-        await client.commit(Branches(then=(delete,)))
+        await client.commit(Branches(then=(delete,)), guards=())
     except Unavailable, OutcomeUnknown:
         # It is not known whether space was freed, so let the caller try its write again.
         return True

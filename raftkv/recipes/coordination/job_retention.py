@@ -68,7 +68,7 @@ class Retention:
         keys = self._keys
         queue = keys.election + b"/"
         reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
-        result = await client.commit(Branches(then=reads))
+        result = await client.commit(Branches(then=reads), guards=())
         own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
         own = tuple(item for item in own if item.key == keys.record or keys.number_of(item.key) is not None)
         with contextlib.suppress(*job_records.DAMAGE):
@@ -81,12 +81,12 @@ class Retention:
         runs = [item for item in own if item.key != keys.record]
         has_failed = bool(runs) and job_records.decode_run(runs[-1])[0].outcome == "failed"
         if not has_standby and await self._must_make_room(has_failed=has_failed):
-            await client.commit(Branches(unchanged, tuple(Delete(item.key) for item in own)))
+            await client.commit(Branches(unchanged, tuple(Delete(item.key) for item in own)), guards=())
             return
 
         async def attach(lease: SharedLease) -> int:
             puts = tuple(Put(item.key, lease=lease.id, ignore_value=True) for item in own)
-            attached = await client.commit(Branches(unchanged, puts))
+            attached = await client.commit(Branches(unchanged, puts), guards=())
             return attached.revision if attached else 0
 
         if own and (revision := await self._leases.write(attach)):
@@ -110,5 +110,5 @@ class Retention:
             prefix, revision = ended.popitem(last=False)
             unchanged = Key(prefix, prefix=True).mod_revision <= revision
             await self._client.with_options(namespace=b"").commit(
-                Branches((unchanged,), (Delete(prefix, prefix=True),))
+                Branches((unchanged,), (Delete(prefix, prefix=True),)), guards=()
             )

@@ -103,7 +103,9 @@ class Jobs:
         job, keys = await self._scheduled(name)
         if job.runner is None:
             raise ConditionFailed(f"no process is left to run the job {job.name_text!r}", code="NO_RUNNER")
-        await with_room(self._client, keys, lambda: self._client.put(keys.requested, datetime.now(UTC).isoformat()))
+        await with_room(
+            self._client, keys, lambda: self._client.put(keys.requested, datetime.now(UTC).isoformat(), guards=())
+        )
         return await self._existing(name)
 
     async def pause(self, name: Text) -> Job:
@@ -175,7 +177,7 @@ class Jobs:
         reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
         if kind == "leader" and await self._client.get(keys.record, serializable=False) is None:
             return None
-        result = await self._client.commit(Branches(then=(Get(keys.control, prefix=True), *reads)))
+        result = await self._client.commit(Branches(then=(Get(keys.control, prefix=True), *reads)), guards=())
         controls, own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
         candidates = await lock_queue(self._client, queue, (item for items in queued for item in items))
         plan = plan_in(next((item for item in own if item.key == keys.record), None)) if kind == "scheduled" else None

@@ -29,7 +29,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import is_closing, is_known_lost, notice_shutdown, to_bytes
+from raftkv.client.for_recipes import guard_work_by, is_closing, is_known_lost, notice_shutdown, to_bytes
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled, cancellation_count
 from raftkv.common.context_variables import copy_user_context
@@ -54,12 +54,8 @@ WORK_INTERRUPTED_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work was interrupted, and this process campaigns again: %r"
 )
 WORK_FAILED_LOG_FORMAT: Final = "raftkv leader task %r: the work has failed, and this process campaigns again"
-RETURNED_IN_BACKGROUND_LOG_FORMAT: Final = (
+RETURNED_AFTER_LOSS_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work has returned without the leadership, and this process campaigns again"
-)
-RETURNED_FROM_RUN_LOG_FORMAT: Final = (
-    "raftkv leader task %r: the work has returned without the leadership, so `run` returns. To keep campaigning after "
-    "a loss, call `leadership.check()` before the work returns, or run the task in the background, in a block"
 )
 
 
@@ -129,15 +125,12 @@ class CampaignPolicy:
             LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
         return True
 
-    def ends_after(self, returned: Returned[T], *, is_background: bool, is_stopping: bool) -> bool:
-        """Return whether the task ends now that its work has returned. Log a return that a loss may have caused."""
+    def ends_after(self, returned: Returned[T], *, is_stopping: bool) -> bool:
+        """Return whether the task ends now that its work has returned. After a known loss, it campaigns again."""
         if is_stopping or not returned.is_after_loss:
             return True
-        if is_background:
-            LOG.warning(RETURNED_IN_BACKGROUND_LOG_FORMAT, self._name)
-            return False
-        LOG.error(RETURNED_FROM_RUN_LOG_FORMAT, self._name)
-        return True
+        LOG.warning(RETURNED_AFTER_LOSS_LOG_FORMAT, self._name)
+        return False
 
     def next_campaign(self) -> float:
         """Count a failure, and return the seconds to wait before the next campaign."""
@@ -255,13 +248,12 @@ class LeaderTask(Named, Generic[T]):
     """Runs the function `work` in one process at a time, the leader of an election.
 
     When `work` returns, this process resigns, and the next candidate runs its own `work`. If this process loses the
-    leadership, `work` is cancelled, and the process becomes a candidate again. SIGTERM also cancels `work`, provided
-    that the main thread has started the task and the application does not handle the signal. The process then exits
-    once it has resigned, or after 20 s.
+    leadership, `work` is cancelled, and the process becomes a candidate again, even if `work` then returns. SIGTERM
+    also cancels `work`, provided that the main thread has started the task and the application does not handle the
+    signal. The process then exits once it has resigned, or after 20 s.
 
     Await `run`, or use `async with LeaderTask(...):` to run the task in the background until the block ends, for
     example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
-    It also starts again if `work` returns after the leadership was lost.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.LeaderTask`.
 
@@ -270,7 +262,7 @@ class LeaderTask(Named, Generic[T]):
 
     async def send_heartbeats(leadership: raftkv.Leadership) -> None:
         while True:
-            await client.put("scheduler/heartbeat", "alive", guards=[leadership])
+            await client.put("scheduler/heartbeat", "alive")
             await asyncio.sleep(1)
 
     async with LeaderTask(client, "scheduler", send_heartbeats):
@@ -280,9 +272,8 @@ class LeaderTask(Named, Generic[T]):
     Args:
         client: a client of a raftkv or etcd cluster.
         name: the name of the election.
-        work: called with the leadership each time this process becomes the leader. A process that was paused may write
-            before it notices that it no longer leads. `work` should therefore pass the leadership in the `guards` of
-            each write, which makes the cluster reject a former leader's writes.
+        work: called with the leadership each time this process becomes the leader. The leadership guards the writes
+            that `work` makes through `client`, so the cluster rejects those of a former leader.
         value: what `election.observe()` shows while this process is the leader; by default `HOST:PID`.
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
@@ -293,9 +284,9 @@ class LeaderTask(Named, Generic[T]):
             stopped tasks.
 
     Each call of `work` gets a fresh copy of the context variables with which the task was started, such as an ORM's
-    connections or bound log fields. An enclosing `deadline` is not copied. The copy is shallow, so the calls share
-    objects such as a database session or the `decimal` context. Start the task outside any request or transaction, or
-    have `work` open its own session.
+    connections or bound log fields. An enclosing `deadline` or lock does not apply to `work`. The copy is shallow, so
+    the calls share objects such as a database session or the `decimal` context. Start the task outside any request or
+    transaction, or have `work` open its own session.
     """
 
     def __init__(
@@ -343,7 +334,7 @@ class LeaderTask(Named, Generic[T]):
     async def _campaign_despite_errors(self) -> None:
         while True:
             try:
-                await self._campaign_until_done(is_background=True)
+                await self._campaign_until_done()
             except Exception as error:  # noqa: BLE001 - it is logged
                 if isinstance(error, Closed) and await is_closed(self._client, self._name):
                     return
@@ -364,13 +355,13 @@ class LeaderTask(Named, Generic[T]):
         return self._times_led
 
     async def run(self) -> T:
-        """Call `work` whenever this process is the leader, until one call of `work` returns.
+        """Call `work` whenever this process is the leader, until one call of `work` returns as the leader.
 
-        This process then resigns, and `run` returns the result of `work`. If the leadership was lost before `work`
-        returned, an error is logged too.
+        This process then resigns, and `run` returns the result of `work`.
 
-        This process campaigns again if `work` raises LockLost or NotLeading, if `work` or a campaign cannot reach the
-        cluster, or if something that `work` awaits is cancelled. Cancelling `run` cancels `work` and resigns.
+        This process campaigns again if `work` returns after a known loss of the leadership, if `work` raises LockLost
+        or NotLeading, if `work` or a campaign cannot reach the cluster, or if something that `work` awaits is
+        cancelled. Cancelling `run` cancels `work` and resigns.
 
         Before it campaigns again, this process pauses for up to 0.1 s. The pause doubles each time, up to 5 s, and is
         reset once a leadership has lasted 10 s.
@@ -403,7 +394,7 @@ class LeaderTask(Named, Generic[T]):
                     if self._retention is not None:
                         await self._retention.task_has_ended()
 
-    async def _campaign_until_done(self, *, is_background: bool = False) -> T:
+    async def _campaign_until_done(self) -> T:
         policy = CampaignPolicy(self._name, asyncio.get_running_loop().time)
         # Count only new cancellation requests. The caller's task may still carry one from a cancellation or a failed
         # TaskGroup that it has handled, and that is no request to stop.
@@ -440,7 +431,7 @@ class LeaderTask(Named, Generic[T]):
                 LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
                 self._leadership = None
-            if results and policy.ends_after(results[0], is_background=is_background, is_stopping=is_cancelled()):
+            if results and policy.ends_after(results[0], is_stopping=is_cancelled()):
                 # A failure to resign is ignored, because the lease will expire anyway.
                 return results[0].result
             await asyncio.sleep(policy.next_campaign())
@@ -450,6 +441,7 @@ class LeaderTask(Named, Generic[T]):
 
     async def _lead(self, leadership: Leadership, results: list[Returned[T]], is_cancelled: Callable[[], bool]) -> None:
         async def work() -> None:
+            guard_work_by(leadership)
             result = await self._work(leadership)
             results.append(Returned.now(result, self._client, leadership))
 

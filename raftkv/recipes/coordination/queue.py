@@ -208,7 +208,7 @@ class Queue(Named):
 
             async def write(lease: SharedLease) -> None:
                 delaying = (Put(self._claims_prefix + id, lease=lease.id),) if lease.id else ()
-                await self._client.commit(Branches(then=(*ops, *delaying)), timeout=timeout)
+                await self._client.commit(Branches(then=(*ops, *delaying)), guards=(), timeout=timeout)
 
             await RetentionLeases(self._client, delay_s or None, DELAY_SLACK).write(write)
         return id
@@ -261,7 +261,7 @@ class Queue(Named):
         exists = Key(item.key).create_revision == item.create_revision
         is_free = Key(self._claim_of(item.key)).create_revision == 0
         ops = (Get(item.key), Delete(item.key), Delete(self._spare_key))
-        result = await self._client.commit(Branches(when=(exists, is_free), then=ops))
+        result = await self._client.commit(Branches(when=(exists, is_free), then=ops), guards=())
         if not result.succeeded:
             return None
         read_result = result.results[0]
@@ -277,7 +277,7 @@ class Queue(Named):
                 while item is not None:
                     # Do not retry after an unknown outcome: a second put could deliver the item twice.
                     with contextlib.suppress(Unavailable):
-                        await self._client.put(self._items_prefix + item.id, item.value)
+                        await self._client.put(self._items_prefix + item.id, item.value, guards=())
                         return
                     await asyncio.sleep(PUT_BACK_PAUSE_S)
             except RaftkvError as error:
@@ -338,7 +338,7 @@ class Queue(Named):
         while True:
             get_claims = Get(self._claims_prefix, prefix=True, keys_only=True)
             get_items = Get(self._items_prefix, prefix=True, keys_only=True, limit=limit)
-            result = await self._client.commit(Branches(then=(get_claims, get_items)), timeout=timeout)
+            result = await self._client.commit(Branches(then=(get_claims, get_items)), guards=(), timeout=timeout)
             claims_result, items_result = result.results
             assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
             assert isinstance(items_result, RangeResult), "a Get must return a RangeResult"
@@ -379,12 +379,15 @@ class _ClaimAcquisition(RecipeAcquisition):
 
     async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
         try:
+            timeout = await self.settle_block_writes(timeout)
             # Ignore a failure to end the claim, because revoking the lease below frees the item too.
             with no_deadline(), requests_as(Role.FOLLOW_UP), contextlib.suppress(RaftkvError):
                 await self.end_claim(self, has_failed, timeout)
         except BaseException:
-            self.lease.abandon()
+            self.block_writes.when_idle(self.lease.abandon)
             raise
+        finally:
+            self.block_writes.resume()
         await self.lease.revoke(timeout=timeout)
 
 
@@ -394,7 +397,7 @@ class Claim(RecipeLock):
     A claim is acquired, released and lost like a lock. If the `async with` body ends without an error, the item is
     removed. After an error, or if the claim is lost, the item is free again, unless the queue delays it or moves it to
     the dead letters. `done` writes a result and removes the item in one transaction. Once the claim is lost, the
-    cluster rejects each write that has the claim in its `guards`.
+    cluster rejects the writes of its block.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingClaim`.
 
@@ -576,7 +579,7 @@ class Claim(RecipeLock):
             claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
             ops: tuple[Op, ...] = (Delete(acquisition.key), self._room_of(acquisition), *moves)
             ops = (Put(acquisition.key, lease=lease.id),) if lease.id else ops
-            await self._client.commit(Branches(when=(claim_is_ours,), then=ops), timeout=timeout)
+            await self._client.commit(Branches(when=(claim_is_ours,), then=ops), guards=(), timeout=timeout)
 
         delay_s = None if is_last or not has_failed else self._queue._retry_delay_s or None
         await RetentionLeases(self._client, delay_s, DELAY_SLACK).write(write)
@@ -593,21 +596,15 @@ class Claim(RecipeLock):
         acquisition = self._current_acquisition()
         await self._finish(acquisition, ops)
         self._acquisition = None
-        # Revoke the claim's lease in the background.
-        acquisition.abandon()
 
     async def _leave(self, acquisition: RecipeAcquisition) -> None:
         """Remove the item. The base class calls this after an `async with` body that raised no error."""
         await self._finish(acquisition, ops=())
-        acquisition.abandon()
 
     async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
-        # This call raises LockLost unless the claim is certainly held.
-        acquisition.check()
         # Ignore the caller's deadline and the grace period of `close`, because the item would be processed again.
-        # Also stop watching the claim's key, so that deleting the key is not reported as a lost claim.
-        with no_deadline(), requests_as(Role.FOLLOW_UP), acquisition.key_watch_suspended():
-            await self._remove(acquisition, ops)
+        with no_deadline(), requests_as(Role.FOLLOW_UP):
+            await acquisition.finish_with(partial(self._remove, acquisition, ops))
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
@@ -622,7 +619,7 @@ class Claim(RecipeLock):
         unknown_outcome: OutcomeUnknown | None = None
         for attempt in range(WRITE_ATTEMPTS_MAX):
             try:
-                result = await self._client.commit(branches, timeout=write_timeout(self._client, attempt))
+                result = await self._client.commit(branches, guards=(), timeout=write_timeout(self._client, attempt))
             except OutcomeUnknown as error:
                 unknown_outcome = error
                 continue

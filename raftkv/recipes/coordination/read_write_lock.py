@@ -29,8 +29,8 @@ class ReadWriteLock(Named):
 
     ```python
     catalog = ReadWriteLock(client, "catalog")
-    async with catalog.write() as lock:
-        await client.put("products/tea", "900", guards=[lock])
+    async with catalog.write():
+        await client.put("products/tea", "900")
     async with catalog.read():
         print(await client.get("products/tea"))
     ```
@@ -129,8 +129,8 @@ class WriteLock(_ReadOrWriteLock):
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingHolding`.
 
     ```python
-    async with ReadWriteLock(client, "catalog").write() as lock:
-        await client.put("products/tea", "900", guards=[lock])
+    async with ReadWriteLock(client, "catalog").write():
+        await client.put("products/tea", "900")
     ```
     """
 

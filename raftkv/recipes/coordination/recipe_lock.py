@@ -9,7 +9,7 @@ import abc
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Self
 
 from raftkv.client import (
@@ -122,7 +122,7 @@ class RecipeAcquisition(Acquisition):
         attempt = 0
         while True:
             try:
-                return await self._client.commit(branches, timeout=write_timeout(self._client, attempt))
+                return await self._client.commit(branches, guards=(), timeout=write_timeout(self._client, attempt))
             except OutcomeUnknown:
                 self.raise_if_lost()
                 attempt += 1
@@ -180,19 +180,31 @@ class RecipeAcquisition(Acquisition):
 
     # --- holding ----------------------------------------------------------------------------------------------------
 
+    async def finish_with(self, delete_key: Callable[[], Awaitable[None]]) -> None:
+        """Release the lock by awaiting `delete_key`, whose deletion of our key does not count as a loss.
+
+        If `delete_key` fails, the lock stays held. Otherwise the lease is revoked in the background.
+        """
+        try:
+            await self.settle_block_writes(DEFAULT)
+            self.check()
+            with self._key_unwatched():
+                await delete_key()
+            self._stop_holding()
+            self.lease.abandon()
+        finally:
+            self.block_writes.resume()
+
     @contextlib.contextmanager
-    def key_watch_suspended(self) -> Iterator[None]:
-        """Stop watching our key while the block deletes it, so that the deletion is not reported as a lost lock."""
+    def _key_unwatched(self) -> Iterator[None]:
         self._stop_key_watch()
+        self._holds.remove(self._hold)
         try:
             yield
         except BaseException:
-            if not self.lost.is_set():
-                # If a holder deletes its own key, the lock is normally not reported as lost before it has been held for
-                # a third of its TTL. Turn that delay off, because after an error the holder cannot know whether it has
-                # deleted the key.
-                self._first_third_ends_at = 0.0
+            if self.is_held:
                 # Watch the key again, because it may still exist.
+                self._holds.add(self._hold)
                 self._start_key_watch()
             raise
 

@@ -103,7 +103,7 @@ class ScheduledRun(_Attached):
 
     For a run that `Jobs.run_now` has requested, it is the time of the request."""
     guard: Guard
-    """Makes a write fail with LockLost if another process has become leader: `client.put(..., guards=[run.guard])`."""
+    """The leadership's guard, for writes in other threads or on other clients: `put(..., guards=[run.guard])`."""
 
     @property
     def lost(self) -> threading.Event:
@@ -514,7 +514,7 @@ class ScheduledTask(Named):
     import asyncio
 
     async def report(run: ScheduledRun) -> None:
-        await client.put("reports/latest", str(run.time), guards=[run.guard])
+        await client.put("reports/latest", str(run.time))
 
     async with ScheduledTask(client, "report", report, every=1):  # or cron="30 2 * * *"
         await asyncio.sleep(1.5)  # a service stays here
@@ -523,8 +523,8 @@ class ScheduledTask(Named):
     Args:
         client: a raftkv or etcd client.
         name: processes that use the same name share the schedule.
-        work: called with a `ScheduledRun`. Pass `run.guard` in the `guards` of each write, so that the cluster rejects
-            a former leader's writes.
+        work: called with a `ScheduledRun`. The leadership guards the writes that `work` makes through `client`, so
+            the cluster rejects those of a former leader.
         every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
             `every=3600` runs on the hour.
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.

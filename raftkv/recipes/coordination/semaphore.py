@@ -134,6 +134,7 @@ class Permit(RecipeLock):
     """
 
     _noun_in_errors = "semaphore"
+    _guards_block = False
 
     def __init__(
         self,

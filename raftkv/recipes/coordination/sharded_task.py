@@ -25,7 +25,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote, unquote
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
-from raftkv.client.for_recipes import body_of, check_ttl, to_bytes
+from raftkv.client.for_recipes import body_of, check_ttl, guard_work_by, to_bytes
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import copy_user_context
 from raftkv.common.randomness import RANDOM
@@ -77,7 +77,7 @@ class ShardedTask(Named):
 
     async def poll(shard: int, lock: raftkv.Lock) -> None:
         while True:
-            await client.put(f"offsets/{shard}", "17", guards=[lock])
+            await client.put(f"offsets/{shard}", "17")
             await asyncio.sleep(1)
 
     async with ShardedTask(client, "feeds", 4, poll):
@@ -90,7 +90,7 @@ class ShardedTask(Named):
         shards: the number of shards, which are then 0, 1 and so on, or a list of shard names of up to 200 bytes each.
             The limit is 1,024 shards. If processes have different lists, as during a deployment, each takes only shards
             from its own list.
-        work: called with a shard and its lock. Pass the lock in the `guards` of each write. If `work` raises or
+        work: called with a shard and its lock. The lock guards the writes of `work`. If `work` raises or
             returns, the process keeps the shard and calls `work` again after a pause. The pause doubles from 0.1 s to
             5 s, and is reset once a call has lasted 10 s. Exceptions are logged.
         owner: what `owners` and `raftkv locks` show for this process; by default `HOST:PID`.
@@ -376,7 +376,11 @@ class _Worker:
     async def _keep_working(self, shard: str, lock: Lock) -> None:
         clock = asyncio.get_running_loop().time
         short_calls = 0
-        work = functools.partial(self._task._work, self._task._as_given(shard), lock)
+
+        async def work() -> None:
+            guard_work_by(lock)
+            await self._task._work(self._task._as_given(shard), lock)
+
         while lock.held:
             began_at = clock()
             try:

@@ -490,7 +490,12 @@ class RateLimit(Named):
         # The first `encode` produces text, and the second produces bytes.
         value = replace(bucket, rate=stored.rate, burst=stored.burst).encode().encode()
         put_result = await self._client.put(
-            self._key, value, lease=lease.id, if_revision=self._cached_bucket.revision, timeout=self._timeout_s
+            self._key,
+            value,
+            lease=lease.id,
+            if_revision=self._cached_bucket.revision,
+            guards=(),
+            timeout=self._timeout_s,
         )
         self._cached_bucket = _StoredBucket(value, put_result.revision, lease.id)
         with self._lock:

@@ -106,7 +106,7 @@ class _BreakerLink:
                 try:
                     ttl_s = min(max(open_s, LEASE_MIN_S), LEASE_MAX_S)
                     lease = await self._client.grant_lease(ttl_s, never_renewed=True)
-                    await self._client.put(self._key, self._id, lease=lease.id)
+                    await self._client.put(self._key, self._id, lease=lease.id, guards=())
                 except Closed:
                     # The client is closed, so give up publishing that the breaker has opened.
                     pass

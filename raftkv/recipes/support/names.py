@@ -86,7 +86,7 @@ async def store_or_check_setting(
     """
     for attempt in range(WRITE_ATTEMPTS_MAX):
         try:
-            await client.put(key, str(number), if_absent=True)
+            await client.put(key, str(number), if_absent=True, guards=())
         except ConditionFailed as error:
             stored_item = error.current
             if stored_item is not None and stored_item.value != b"%d" % number and not allow_change:

@@ -246,7 +246,7 @@ class Ownership:
                         self._mark_released()
                     return result.revision
             owner, record = items_from_gets(
-                await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))))
+                await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))), guards=())
             )
             revision = record.mod_revision if record is not None else 0
             if record is not None and record.value == value:

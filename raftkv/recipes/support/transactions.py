@@ -20,7 +20,7 @@ from raftkv.client import (
     AsyncClient,
     Branches,
     Get,
-    Guard,
+    Guards,
     InvalidRequest,
     Key,
     KeyValue,
@@ -82,7 +82,7 @@ class Repeater:
         # The number of attempts with an unknown outcome since the last response.
         self._unknown_count = 0
 
-    async def commit(self, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
+    async def commit(self, branches: Branches, guards: Guards = ()) -> TxnResult:
         """Make one attempt to commit `branches`, like `client.commit`. The caller retries after `OutcomeUnknown`."""
         client = self._client
         if client.is_raftkv:
@@ -126,7 +126,7 @@ class Repeater:
 
 
 async def commit_with_retries(
-    client: AsyncClient, branches: Branches, guards: Sequence[Guard] = (), *, repeater: Repeater | None = None
+    client: AsyncClient, branches: Branches, guards: Guards = (), *, repeater: Repeater | None = None
 ) -> TxnResult:
     """Commit an idempotent transaction, retrying while its outcome is unknown.
 

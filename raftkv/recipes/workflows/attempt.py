@@ -14,7 +14,7 @@ import uuid
 from typing import Any
 
 from raftkv.client import Comparison, ConfigError, Guard, Op
-from raftkv.client.for_recipes import BaseLock, BlockingBaseLock, GuardArg, guards_of
+from raftkv.client.for_recipes import BaseLock, BlockingBaseLock, GuardArg, guard_of
 
 
 class Attempt:
@@ -73,7 +73,7 @@ class Attempt:
         for condition in conditions:
             if not isinstance(condition, (Comparison, Guard)) and not hasattr(condition, "guard"):
                 raise TypeError(f"require() takes Key(...) comparisons and guards, not {condition!r}")
-        self._conditions += [each if isinstance(each, Comparison) else guards_of(each)[0] for each in conditions]
+        self._conditions += [each if isinstance(each, Comparison) else guard_of(each) for each in conditions]
 
     def hold(self, lock: BaseLock[Any] | BlockingBaseLock) -> None:
         """Take over an acquired lock. The attempt commits only if the lock is still held, and then releases the lock.

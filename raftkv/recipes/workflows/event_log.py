@@ -24,6 +24,7 @@ from time import time_ns
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.client import (
+    DEFAULT,
     AsyncClient,
     Branches,
     Closed,
@@ -32,7 +33,6 @@ from raftkv.client import (
     ConditionFailed,
     ConfigError,
     Get,
-    Guard,
     Guards,
     Json,
     Key,
@@ -157,7 +157,7 @@ class EventLog(Named):
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
-    async def append(self, *events: object, expected_version: int | None = None, guards: Guards = ()) -> int:
+    async def append(self, *events: object, expected_version: int | None = None, guards: Guards = DEFAULT) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
 
         Args:
@@ -243,7 +243,7 @@ class EventLog(Named):
         log_is_empty = (key.version == 0,)
         return same_version if head.version else log_is_empty, puts
 
-    async def _try_append(self, head: _Head, count: int, body: bytes, guards: Sequence[Guard]) -> _Head | None:
+    async def _try_append(self, head: _Head, count: int, body: bytes, guards: Guards) -> _Head | None:
         """Try to append a batch after `head`. Return None on success, or the log's actual head on a conflict."""
         conditions, puts = self._append_conditions_and_puts(head, count, body)
         batch_put, _ = puts

@@ -343,6 +343,16 @@ def test_a_command_gets_its_locks_variables_and_its_exit_code_is_returned(termin
     assert not left_behind(client, before)
 
 
+def test_a_guarded_deletion_of_a_range_spares_its_own_lock(terminal: Terminal, client: Client) -> None:
+    with client.lock("catalog") as lock:
+        guard = f"{lock.key.decode()}:{lock.fence}"
+        advice = "Rename the lock or the data"
+
+        assert advice in terminal.call("del", "catalog/", "--prefix", "--guard", guard, code=1)
+        assert advice in terminal.call("txn", "--guard", guard, stdin="\ndel catalog/ --prefix\n\n\n", code=1)
+        assert client.get(lock.key)
+
+
 def test_guarded_writes_end_with_the_lock(terminal: Terminal, client: Client) -> None:
     """Writes with a lock's guard succeed while the lock is held, and are refused after its release."""
     raftkv = f"{sys.executable} -m raftkv"

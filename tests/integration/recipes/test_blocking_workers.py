@@ -33,7 +33,7 @@ def take_away(endpoints, monkeypatch):
 
     The holder notices that at once, because the fixture removes the delay of up to 2 s before it watches its key.
     """
-    monkeypatch.setattr("raftkv.client.coordination.base_lock.WATCH_DELAY_MAX_S", 0)
+    monkeypatch.setattr("raftkv.client.coordination.acquisition.WATCH_DELAY_MAX_S", 0)
     with Client(endpoints, timeout=30) as operator:
         yield lambda guard: operator.delete(guard.key)
 

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import AsyncClient, Compacted, Guard, LockLost, OutcomeUnknown
-from raftkv.client.coordination.base_lock import LockState
+from raftkv.client.coordination.acquisition import LockState
 from raftkv.local import AsyncLocalCluster, ports
 from raftkv.local.layout import Layout, NodeSpec
 from tests.support.backups import BUMP, check_alike, check_goes_on, content, offline, restore

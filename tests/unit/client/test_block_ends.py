@@ -180,7 +180,7 @@ async def test_a_deletion_counts_before_its_reason_is_known(client, other, monke
     [
         revoke,
         lambda client, lock: client.delete(lock.key),
-        lambda client, lock: client.with_options(namespace="x").delete("/", prefix=True),
+        lambda client, lock: client.with_options(namespace="x").delete("/", prefix=True, guards=[]),
         lambda client, lock: client.txn().then(Delete(lock.key)).commit(),
     ],
     ids=["revoke", "delete", "prefix", "txn"],

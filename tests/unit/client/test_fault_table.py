@@ -237,7 +237,7 @@ async def test_a_guard_is_not_checked_by_a_node_that_is_cut_off(virtual):
     async with virtual.client(leader) as holder, virtual.client(follower, retry=None) as client:
         async with holder.lock("lock") as held:
             read = {"request_range": {"key": b"k", "serializable": True}}
-            request = TxnRequest(success=[read], guards=[held.guard()._to_pb()])
+            request = TxnRequest(success=[read], guards=[{"key": held.key, "token": held.fence}])
             # This linearizable read makes sure that the follower has applied the lock's key.
             await client.get("k")
             assert (await client.call(TXN, request)).succeeded

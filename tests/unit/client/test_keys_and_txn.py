@@ -23,7 +23,6 @@ from raftkv.client import (
     DeadlineExceeded,
     Delete,
     Get,
-    Guard,
     InvalidRequest,
     Key,
     KeyValue,
@@ -183,7 +182,7 @@ def test_a_guarded_transaction_is_answered_as_the_one_inside(conditions):
     A transaction with conditions of its own is nested. One without conditions only has its operations copied.
     """
     request = Branches(conditions, (Put("k", "v"),))._to_pb(Namespace(b""))
-    guarded = wrap_in_guards(request, [Guard(b"lock", 7)._to_pb()])
+    guarded = wrap_in_guards(request, [kv_pb2.Guard(key=b"lock", token=7)])
     assert [(compare.key, compare.create_revision) for compare in guarded.compare] == [(b"lock", 7)]
     response = kv_pb2.TxnResponse(succeeded=True)
     response.header.revision = 9

@@ -22,8 +22,8 @@ from raftkv._pb import session_pb2
 from raftkv.client import (
     AsyncClient,
     Closed,
-    ConditionFailed,
     DeadlineExceeded,
+    LockLost,
     OutcomeUnknown,
     PermissionDenied,
     Retry,
@@ -91,7 +91,7 @@ async def test_a_refusal_of_the_state_is_an_answer(
     for node in nodes_of(fake_cluster):
         node.rule = once
     client = make_client()
-    with pytest.raises(ConditionFailed):
+    with pytest.raises(LockLost):
         await client.put("k", "v")
     assert table.executed == []
     await client.put("k", "v")

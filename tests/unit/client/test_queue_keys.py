@@ -1,4 +1,4 @@
-"""Keys that only look like those of a lock's contenders, and holders that overwrite their own keys.
+"""Keys that only look like those of a lock's contenders, and holders whose keys are overwritten.
 
 A contender for the lock "a" has the key `a/<lease id in hex>`, attached to that lease. The oldest key holds the lock. A
 plain put of such a key detaches it from its lease, so the SDK must tell detached keys from ordinary data:
@@ -74,20 +74,20 @@ async def test_data_between_the_holder_and_a_waiter(virtual):
 @pytest.mark.slow
 @pytest.mark.parametrize("wait", ["later", "on the node", "by watch"])
 async def test_an_overwritten_key_holds_as_long_as_its_lease_lasts(virtual, wait):
-    """A holder overwrites its key and still excludes a waiter, until its release revokes the lease.
+    """A holder whose key is overwritten still excludes a waiter, until its release revokes the lease.
 
     The waiter comes later, or already waits with the node's Lock RPC, or with a watch because of other data below the
     name.
     """
     await virtual.start(3)
-    async with virtual.client() as client:
+    async with virtual.client() as client, virtual.client() as other:
         if wait == "by watch":
             await client.put("a/latest", "")
         async with client.lock("a") as lock:
             waiter = client.lock("a").acquire(timeout=20)
             if wait != "later":
                 waiter = await still_waiting(waiter)
-            await client.put(lock.key, "mine")
+            await other.put(lock.key, "mine")
             assert (await listed(client))[0] == (b"mine", True)
             waiter = await still_waiting(waiter)
         assert (await waiter).held
@@ -134,14 +134,14 @@ async def test_a_key_counts_until_the_leader_answers_and_is_then_remembered(virt
 
 async def test_an_observer_sees_the_successor_of_an_overwritten_leader(virtual):
     await virtual.start(3)
-    async with virtual.client() as client:
+    async with virtual.client() as client, virtual.client() as other:
         await client.put(DATA, "done")
         election = client.election("a")
         leaders = election.observe()
         seen = await still_waiting(anext(leaders))
         async with election.campaign("first") as first:
             assert (await seen).text == "first"
-            await client.put(first.key, "overwritten")
+            await other.put(first.key, "overwritten")
             assert (await anext(leaders)).text == "overwritten"
             second = await still_waiting(election.campaign("second").acquire())
             seen = await still_waiting(anext(leaders))
@@ -237,11 +237,11 @@ async def test_an_overwritten_key_whose_creation_is_compacted_blocks_and_is_name
 async def test_a_waiter_names_the_key_of_a_holder_that_has_outlasted_the_history(virtual, caplog):
     """The holder's key is overwritten and compacted during the wait. The waiter stays blocked, and logs the remedy."""
     await virtual.start(1)
-    async with virtual.client() as client:
+    async with virtual.client() as client, virtual.client() as other:
         async with client.lock("a") as first:
             waiter = await still_waiting(client.lock("a").acquire())
             key = first.key
-            overwritten = await client.put(key, "mine")
+            overwritten = await other.put(key, "mine")
             await client.compact(overwritten.revision)
         await still_waiting(waiter)
         assert f"`raftkv del {key.decode()}`" in caplog.text

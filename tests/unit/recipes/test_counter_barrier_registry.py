@@ -445,17 +445,22 @@ class ScriptedElectionClient:
 
 async def run_leader_task(kind: str, client: ScriptedElectionClient) -> object:
     """Run an asyncio or a blocking leader task whose work returns "done", and return the task's result."""
+    # A fake campaign has no block that could guard the work.
     if kind == "blocking":
         task = blocking.LeaderTask(client, "boss", lambda leadership: "done", pause_s=0.01, record=False)  # type: ignore[arg-type]
         # The blocking task's wrapper needs a real leadership, so it is replaced too.
-        with mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership") as wrapper:
+        with (
+            mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership") as wrapper,
+            mock.patch("raftkv.recipes.blocking.tasks.guard_work_by"),
+        ):
             wrapper.return_value._lock = FakeCampaign(None, None)
             return await asyncio.to_thread(task.run)
 
     async def work(leadership: object) -> str:
         return "done"
 
-    return await LeaderTask(client, "boss", work, record=False).run()  # type: ignore[arg-type]
+    with mock.patch("raftkv.recipes.coordination.leader_task.guard_work_by"):
+        return await LeaderTask(client, "boss", work, record=False).run()  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])

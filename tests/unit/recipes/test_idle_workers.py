@@ -66,16 +66,38 @@ async def test_a_rejected_write_reveals_the_loss_of_the_lock_that_guards_it(make
     assert task.times_led == times_led
 
 
-async def test_run_returns_and_logs_an_error_if_its_work_returns_after_a_loss(make, store, caplog):
-    running = asyncio.create_task(LeaderTask(make(), "reports", return_when_cancelled).run())
+async def test_run_campaigns_again_if_its_work_returns_after_a_loss(make, store, caplog):
+    """The first call of the work returns because of the loss. The second one runs to its end, after 1000 s."""
+    task = LeaderTask(make(), "reports", return_when_cancelled)
+    running = asyncio.create_task(task.run())
     await asyncio.sleep(1)
 
     await lose_all_leases(store)
+    await asyncio.sleep(5)
 
+    assert task.leading
+    assert task.times_led == 2
     assert await running == "cleaned up"
-    [error] = logged(caplog, "ERROR")
-    assert "'reports': the work has returned without the leadership" in error
-    assert "call `leadership.check()`" in error
+    assert task.times_led == 2
+    assert logged(caplog, "ERROR") == []
+
+
+async def test_a_rejected_write_in_a_nested_block_reveals_the_loss_of_the_leadership(make):
+    """The write has two guards, so the rejection alone does not say which lock is lost."""
+    client = make()
+    operator = make()
+
+    async def write_once(leadership):
+        if task.times_led == 1:
+            async with client.lock("inner"):
+                await operator.delete(leadership.key)
+                with pytest.raises(LockLost, match="reports/"):
+                    await client.put("report", "done")
+
+    task = LeaderTask(client, "reports", write_once)
+    await task.run()
+
+    assert task.times_led == 2
 
 
 async def test_work_that_has_returned_before_the_loss_is_not_repeated(virtual, make, store):

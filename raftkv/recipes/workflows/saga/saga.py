@@ -51,6 +51,7 @@ from raftkv.client.for_recipes import (
     current_scope,
     enforce_deadline,
     notice_shutdown,
+    outside_blocks,
 )
 from raftkv.common.cancelling import cancellation_count
 from raftkv.common.prefixes import prefix_end
@@ -380,7 +381,7 @@ class Saga(Named):
                 for item in page
                 if (state := saga_state.from_json(item.value)).finished and state.history[-1].time <= cutoff
             )
-            count += sum(map(bool, (await self._client.commit(Branches(then=deletes))).results))
+            count += sum(map(bool, (await self._client.commit(Branches(then=deletes), guards=())).results))
             start = page.items[-1].key + b"\0"
         return count
 
@@ -576,10 +577,12 @@ async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: Step
     # Under `Saga.run`, this is the caller's task, which may have survived earlier cancellations.
     earlier_cancellations = cancellation_count()
     try:
-        result = function(attempt)
-        # Run the step in its own task. A step that cancels its task and catches that leaves the task marked as
-        # cancelled. If that were the saga's task, the saga would stop.
-        return await asyncio.ensure_future(result) if inspect.isawaitable(result) else result
+        # Another worker may resume the saga, so a step must not depend on the locks of this caller.
+        with outside_blocks():
+            result = function(attempt)
+            # Run the step in its own task. A step that cancels its task and catches that leaves the task marked as
+            # cancelled. If that were the saga's task, the saga would stop.
+            return await asyncio.ensure_future(result) if inspect.isawaitable(result) else result
     except asyncio.CancelledError as error:
         if cancellation_count() > earlier_cancellations:
             raise

@@ -1,0 +1,102 @@
+"""`BlockWrites` orders the writes that a lock guards by default before that lock's release.
+
+The cluster would reject a write that arrives after the release, although the lock was never lost. So a release first
+waits for the writes in flight. New writes wait for the release, because only its result shows whether the lock was
+lost, in which case they must fail.
+
+    UNUSED --a block begins--> OPEN <--`pause`, `resume`--> PAUSED
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.client.callbacks import Callbacks
+
+
+class _State(enum.Enum):
+    UNUSED = enum.auto()
+    """The lock is held without a block, or its kind of block guards no writes."""
+    OPEN = enum.auto()
+    PAUSED = enum.auto()
+
+
+class BlockWrites:
+    """The writes of one acquisition's block. Only `expect` may be called outside the client's event loop."""
+
+    def __init__(self) -> None:
+        self._state = _State.UNUSED
+        self._in_flight = 0
+        self._on_idle: Final = Callbacks()
+        self._on_resumed: Final = Callbacks()
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the lock has had a block whose writes it guards."""
+        return self._state is not _State.UNUSED
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no write is in flight."""
+        return not self._in_flight
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether new writes must wait, because the lock is being given up."""
+        return self._state is _State.PAUSED
+
+    def expect(self) -> None:
+        """Note that a block has begun, whose writes the lock guards."""
+        if self._state is _State.UNUSED:
+            self._state = _State.OPEN
+
+    def begin(self) -> None:
+        """Count a write as in flight until `end`."""
+        self._in_flight += 1
+
+    def end(self) -> None:
+        """Note that a write has been answered, or that its caller has stopped waiting."""
+        self._in_flight -= 1
+        if not self._in_flight:
+            self._on_idle.fire()
+
+    def when_idle(self, callback: Callable[[], None]) -> None:
+        """Call `callback` as soon as no write is in flight."""
+        if self._in_flight:
+            self._on_idle.add(callback)
+        else:
+            callback()
+
+    async def pause(self) -> None:
+        """Hold new writes back until `resume`."""
+        # Let the tasks that the block has just created send their first write while the lock is still held.
+        await asyncio.sleep(0)
+        self._state = _State.PAUSED
+
+    def resume(self) -> None:
+        """Let the writes go on that `pause` has held back."""
+        if self._state is _State.PAUSED:
+            self._state = _State.OPEN
+            self._on_resumed.fire()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until no write is in flight."""
+        while self._in_flight:
+            await _next_firing(self._on_idle)
+
+    async def wait_until_resumed(self) -> None:
+        """Wait while new writes are held back."""
+        while self.is_paused:
+            await _next_firing(self._on_resumed)
+
+
+async def _next_firing(callbacks: Callbacks) -> None:
+    fired = asyncio.Event()
+    remove = callbacks.add(fired.set)
+    try:
+        await fired.wait()
+    finally:
+        remove()
