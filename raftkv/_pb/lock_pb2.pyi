@@ -28,13 +28,19 @@ class LockRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
+    WAITER_LEASE_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     lease: _builtins.int
     """The lock ends with this lease; 0 lets the server grant one."""
     fence: _builtins.int
     """Not 0: the key of this name and lease is in the queue already, created at this revision: only wait for its turn. A
     call that ends leaves the key where it is. The key must come from a put, not from a Lock or Campaign call that has
-    failed, which may still withdraw it. Not of etcd.
+    failed, which may still withdraw it. The call fails with INVALID_ARGUMENT rather than wait for a key that does not
+    contend for this name, such as data or the key of a nested lock. Not of etcd.
+    """
+    waiter_lease: _builtins.int
+    """With `fence`, this may take the place of `lease`. A node that does not know this field would wait for the keys of
+    nested locks, and refuses the call for its lack of a lease instead. Not of etcd.
     """
     def __init__(
         self,
@@ -42,10 +48,11 @@ class LockRequest(_message.Message):
         name: _builtins.bytes = ...,
         lease: _builtins.int = ...,
         fence: _builtins.int = ...,
+        waiter_lease: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "lease", b"lease", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "lease", b"lease", "name", b"name", "waiter_lease", b"waiter_lease"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

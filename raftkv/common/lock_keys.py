@@ -42,29 +42,39 @@ def named_lease(prefix: bytes, key: bytes, lease: int) -> int:
     `prefix` is `<name>/`, and `lease` is the lease that is attached to `key`. The result can differ from `lease`,
     because a put may have detached the key's lease while the lease's owner still holds the lock.
 
-    The key of a holder or waiter ends in its lease's ID. The keys of a lock with a nested name, such as `<name>/inner`,
-    end in the same way and count as part of the queue, as in etcd. Some keys of recipes also end in a lease ID, but do
-    not count.
+    The key of a holder or waiter is `prefix` followed by its lease's ID and nothing else. The keys of a lock with a
+    nested name, such as `<name>/inner`, and those of recipes also end in a lease ID, but do not belong to the queue.
     """
-    path = key[len(prefix) - 1 :]
-    last_segment = path.rpartition(b"/")[2]
-    if b"/." in path:
-        return 0
-    if last_segment == b"%x" % lease:
+    rest = key[len(prefix) :]
+    if rest == b"%x" % lease:
         return lease
-    if not _LIKE_A_LEASE_ID.fullmatch(last_segment):
+    if not _LIKE_A_LEASE_ID.fullmatch(rest):
         return 0
     # Convert the ID to a signed 64-bit integer, because a client may have formatted a negative ID as unsigned.
-    return (int(last_segment, 16) + 2**63) % 2**64 - 2**63
+    return (int(rest, 16) + 2**63) % 2**64 - 2**63
 
 
 def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
-    """Return whether `key` certainly belongs to the lock's queue at `prefix`: it ends in the ID of its own `lease`."""
+    """Return whether `key` certainly belongs to the lock's queue at `prefix`: it is named after its own `lease`."""
     return lease != 0 and named_lease(prefix, key, lease) == lease
 
 
+def contender_ranges(prefix: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the key ranges, as (start, end), that hold all contenders of the lock's queue at `prefix`.
+
+    A lease ID begins with a minus sign or a hexadecimal digit. The ranges therefore leave out many nested locks, and
+    all keys below `<name>/.`, which belong to recipes of the same name and may be numerous.
+    """
+    return [(prefix + b"-", prefix + b"."), (prefix + b"0", prefix + b"g")]
+
+
+def marked_range(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the key range, as (start, end), of those contenders at `prefix` whose lease IDs have the SDK's mark."""
+    return prefix + b"%x" % (_MARK << _RANDOM_BITS), prefix + b"%x" % ((_MARK + 1) << _RANDOM_BITS)
+
+
 def oldest_key_request(prefix: bytes) -> RangeRequest:
-    """Return a request for the lock holder's key, which is the oldest key under `prefix` (`<name>/`)."""
+    """Return a request for the oldest key under `prefix` (`<name>/`). If that key is a contender, it holds the lock."""
     end = prefix[:-1] + b"0"
     return RangeRequest(
         key=prefix, range_end=end, sort_order=RangeRequest.ASCEND, sort_target=RangeRequest.CREATE, limit=1
@@ -85,7 +95,7 @@ def join_txn(name: bytes, lease: int, value: bytes, *, if_free: bool) -> TxnRequ
 
     The transaction puts the contender's key if that key does not exist yet. With `if_free`, it puts the key only if no
     key at all exists under `<name>/`. If it does not put the key, it reads the key instead. In both cases, it then
-    reads the oldest key of the queue.
+    reads the oldest key under `<name>/`, which may be data or belong to a nested lock.
     """
     key = contender_key(name, lease)
     start = name + b"/"

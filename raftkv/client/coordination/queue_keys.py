@@ -1,4 +1,6 @@
-"""Distinguishes the contenders of a lock or an election from ordinary data that is stored below the same name.
+"""Distinguishes the contenders of a lock or an election from the other keys below the same name.
+
+Only a key directly under the name can be a contender, so the lock `a` ignores the keys of the *nested* lock `a/b`.
 
 A *detached* key ends in what looks like a lease id, but is not attached to that lease. If it was written only once, it
 is data, such as `backups/20300131020000`. Otherwise it may be the key of a holder that has overwritten it, so it counts
@@ -30,7 +32,7 @@ from raftkv.client.methods import LEASE_TIME_TO_LIVE, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Guard
-from raftkv.common.lock_keys import has_lock_mark, is_contender, named_lease, oldest_key_request
+from raftkv.common.lock_keys import contender_ranges, has_lock_mark, is_contender, named_lease, oldest_key_request
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -42,6 +44,8 @@ ItemT = TypeVar("ItemT", KeyValue, common_pb2.KeyValue)
 RECHECK_S: Final = 1.0
 QUERIES_AT_ONCE: Final = 32
 REMEMBERED_MAX: Final = 100_000
+# The most keys that one request reads from a range. A node serves that many without delaying its other work.
+PAGE_KEYS: Final = 1000
 
 
 class _Detached(NamedTuple):
@@ -159,21 +163,62 @@ async def contenders_among(
     return sorted(contenders, key=lambda item: item.create_revision)
 
 
+async def _read_possible_contenders(
+    context: ClientContext, prefix: bytes, budget: TimeoutBudget
+) -> tuple[list[common_pb2.KeyValue], common_pb2.ResponseHeader]:
+    """Return the keys that are named like contenders of the queue at `prefix`, and the header of the read.
+
+    No request can leave out the keys of all nested locks, so this reads in pages, all at the header's revision.
+
+    Raises:
+        Compacted: that revision was compacted before the last page was read.
+    """
+    kvs: list[common_pb2.KeyValue] = []
+    header = common_pb2.ResponseHeader()
+    unread = contender_ranges(prefix)
+    while unread:
+        # The read does not use `keys_only`, because the response could then lack the keys' leases.
+        ranges = [
+            kv_pb2.RangeRequest(key=start, range_end=end, limit=PAGE_KEYS, revision=header.revision)
+            for start, end in unread
+        ]
+        request = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_range=each) for each in ranges])
+        response = await context.call(TXN, request, RoutingPurpose.READ, budget.remaining())
+        header = header if header.revision else response.header
+        pages = [each.response_range for each in response.responses]
+        kvs += (kv for page in pages for kv in page.kvs if named_lease(prefix, kv.key, kv.lease))
+        unread = [
+            (_next_page_start(prefix, page.kvs[-1].key), end)
+            for page, (_, end) in zip(pages, unread, strict=True)
+            if page.more
+        ]
+    return kvs, header
+
+
+def _next_page_start(prefix: bytes, last_key: bytes) -> bytes:
+    """Return where to go on reading after `last_key`. If it is `<prefix><segment>/...`, skip all keys like it."""
+    segment, is_nested, _ = last_key[len(prefix) :].partition(b"/")
+    return prefix_end(prefix + segment + b"/") if is_nested else last_key + b"\0"
+
+
 async def read_contenders(
     context: ClientContext, prefix: bytes, timeout: TimeoutArg, max_create_revision: int = 0, *, evict: bool = False
 ) -> tuple[list[common_pb2.KeyValue], common_pb2.ResponseHeader]:
-    """Return the keys of the contenders under `prefix`, oldest first, and the header of the read."""
-    # The two ranges skip the keys below `<name>/.`, which belong to recipes of the same name and may be numerous. The
-    # read does not use `keys_only`, because the response could then lack the keys' leases.
-    ranges = [
-        kv_pb2.RangeRequest(key=start, range_end=end, max_create_revision=max_create_revision)
-        for start, end in ((prefix, prefix + b"."), (prefix + b"/", prefix_end(prefix)))
-    ]
-    request = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_range=each) for each in ranges])
+    """Return the keys of the contenders under `prefix`, oldest first, and the header of the read.
+
+    Args:
+        max_create_revision: leave out the keys that were created after this revision, unless it is 0.
+        evict: delete the keys that former contenders have left.
+    """
     budget = TimeoutBudget(timeout_from(timeout, context.timeout))
-    response = await context.call(TXN, request, RoutingPurpose.READ, timeout)
-    kvs = (kv for each in response.responses for kv in each.response_range.kvs)
-    return await contenders_among(context, prefix, kvs, budget.remaining(), evict=evict), response.header
+    while True:
+        try:
+            kvs, header = await _read_possible_contenders(context, prefix, budget)
+        except Compacted:
+            continue
+        # The request does not carry this bound, because etcd would then load the whole range for each page.
+        kvs = [kv for kv in kvs if kv.create_revision <= (max_create_revision or header.revision)]
+        return await contenders_among(context, prefix, kvs, budget.remaining(), evict=evict), header
 
 
 async def _read_first(context: ClientContext, prefix: bytes, timeout: TimeoutArg) -> kv_pb2.RangeResponse:
@@ -194,7 +239,7 @@ async def read_holder(context: ClientContext, name: Text, timeout: TimeoutArg) -
 async def wait_for_change(context: ClientContext, prefix: bytes, kv: common_pb2.KeyValue | None, revision: int) -> None:
     """Wait until the contender's key `kv` changes after `revision`, or turns out to be ordinary data.
 
-    If `kv` is None, wait for any change below `prefix`. This function may also return although nothing has changed.
+    If `kv` is None, wait for a contender under `prefix`. This function may also return although nothing has changed.
     """
     # `WatchCalls` is the client's mixin that provides `watch`. It needs only a context.
     calls = WatchCalls()
@@ -204,8 +249,11 @@ async def wait_for_change(context: ClientContext, prefix: bytes, kv: common_pb2.
     watch = calls.watch(key, prefix=kv is None, start_revision=revision + 1, timeout=None)
 
     async def next_event() -> None:
-        with contextlib.suppress(StopAsyncIteration, Compacted):
-            await anext(watch)
+        with contextlib.suppress(Compacted):
+            async for event in watch:
+                # Nested locks may change all the time, and each return makes the caller read the queue again.
+                if kv or named_lease(key, event.key, event.item.lease):
+                    return
 
     changed = asyncio.ensure_future(next_event())
     try:

@@ -21,6 +21,7 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import lock_queue, to_bytes
+from raftkv.common.lock_keys import contender_ranges
 from raftkv.recipes.coordination.job_recorder import with_room
 from raftkv.recipes.coordination.job_records import (
     INFIXES,
@@ -170,9 +171,7 @@ class Jobs:
             # No job of this kind can have this name.
             return None
         queue = keys.election + b"/"
-        # The election is read in two ranges, as a lock's queue is, to skip the keys below `<election>/.`. Those keys
-        # belong to recipes of the same name, and may be numerous.
-        reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
+        reads = Get(keys.prefix, prefix=True), *(Get(start, end) for start, end in contender_ranges(queue))
         if kind == "leader" and await self._client.get(keys.record, serializable=False) is None:
             return None
         result = await self._client.commit(Branches(then=(Get(keys.control, prefix=True), *reads)))

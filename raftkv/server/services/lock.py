@@ -54,15 +54,16 @@ class LockService:
         """Wait until the caller holds the lock.
 
         Normally this call creates the caller's key in the lock's queue. A client that has already created the key
-        passes the key's create_revision as `request.fence`, and the call then only waits.
+        passes the key's create_revision as `request.fence`, and the call then only waits. Unlike etcd's call, it
+        fails rather than wait for data or for the key of a nested lock.
         """
         request = LockRequest.FromString(raw)
         caller = self._access.caller(context)
         _check_fence(request.fence)
-        if request.fence and not request.lease:
+        lease = request.waiter_lease or request.lease
+        if request.fence and not lease:
             raise InvalidField("lease", "must not be 0 when fence is set")
         name = request.name
-        lease = request.lease
         deadline = deadline_of(context)
         try:
             # `hold` enforces the node's limits on the number and size of waiting calls.

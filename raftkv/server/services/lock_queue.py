@@ -249,8 +249,8 @@ class LockQueue:
 
         Raises:
             KeyGone: no key with this lease was created at `create_revision`, or it was deleted while the call waited.
-            InvalidField: the next older key may be ordinary data, which would never be deleted, and not a waiter's key.
-                The SDK then handles the wait itself.
+            InvalidField: the next older key belongs to a nested lock or may be ordinary data, so the caller must not
+                wait for it. The SDK then handles the wait itself.
             RequestError: the node abandoned the request.
         """
         key = contender_key(name, lease)

@@ -202,6 +202,20 @@ async def test_a_key_that_the_client_created_keeps_its_place_when_the_call_is_ca
     assert (response.key, response.fence) == (b"l/2", second)
 
 
+async def test_a_wait_for_an_existing_key_is_refused_behind_a_nested_lock(served: Served) -> None:
+    """The node waits for the holder of "l", but leaves the rest to the client once only a key of "l/inner" is older."""
+    await grant(served, 9)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/inner/9", lease=9))
+    await enter(served, 1)
+    request = lock_pb2.LockRequest(name=b"l", waiter_lease=2, fence=await enter(served, 2))
+    waiter = asyncio.ensure_future(locks(served).Lock(request))
+    await eventually(lambda: len(served.services.watches) == 2)
+    await revoke(served, 1)
+    error = await failure(asyncio.wait_for(waiter, 20))
+    assert "is not that of a contender" in error.details()
+    assert keys(served, b"l/") == [b"l/2", b"l/inner/9"]
+
+
 @pytest.mark.parametrize("off", [-1, 1, 1 << 40])
 async def test_a_wait_with_another_token_finds_no_key(served: Served, off: int) -> None:
     first = await enter(served, 1)
