@@ -23,9 +23,9 @@ filter on each write, and do the following work:
     Keys        The leader streams changed rows up to ten times per second, as it does for Locks and Leases. The first
                 20 keys stay current at any write rate. Under constant writes, the other rows are refreshed every 5 s,
                 or less often if that is costly, as on etcd, which counts all remaining keys for each read.
-    Locks       One scan of all leased keys at the start. A few reads for each recipe every 2 s, and a scan below a lock
-                that has nested locks.
-    Leases      Every 2 s, the owner of each lock or recipe on the page, and the first 1,000 keys of its queue.
+    Locks       One scan of all leased keys at the start. A few reads for each recipe every 2 s.
+    Leases      Every 2 s, the owner of each lock or recipe on the page, and the first 1,000 keys of its queue. If
+                nested locks fill those, a search below the lock's name.
     Jobs        One or two requests per job each second, and the names of all keys under the prefix.
 
 If their reads are slow, the Leases and Jobs views pause between reads for up to 20 times as long as the reads took.

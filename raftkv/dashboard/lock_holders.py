@@ -18,8 +18,8 @@ from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from raftkv.client import AsyncClient, KeyValue, LeaseNotFound, PermissionDenied, RaftkvError, RangeResult
-from raftkv.client.coordination.queue_keys import contenders_among
-from raftkv.common.lock_keys import contender_key, has_lock_mark, named_lease
+from raftkv.client.coordination.queue_keys import contenders_among, read_contenders
+from raftkv.common.lock_keys import contender_key, has_lock_mark, is_contender, named_lease
 from raftkv.dashboard.keys import as_text, contender_row
 from raftkv.dashboard.node_feed import dashboard_time
 
@@ -69,8 +69,6 @@ class Lock:
     name: bytes
     kind: str
     limit: int | None
-    behind: bytes
-    """The name of the nested lock that this lock waits for, such as `a/b` for the lock `a`. Empty if there is none."""
     queue: list[Contender]
 
 
@@ -82,25 +80,23 @@ class LockDescriber:
         # they were at that time, and the resulting row.
         self._recent: dict[str, tuple[float, list[Row], Row]] = {}
 
-    async def describe(self, client: AsyncClient, queues: list[Row], *, has_next_page: bool) -> list[Row]:
+    async def describe(self, client: AsyncClient, queues: list[Row]) -> list[Row]:
         """Return one row for each lock that `queues` belong to, with the lock's kind and its number of holders."""
         by_name = {bytes.fromhex(queue["id"]): queue for queue in queues}
-        last_name = max(by_name, default=b"")
         previous, self._recent = self._recent, {}
 
         async def describe_one(name: bytes, queue: Row) -> Row:
-            root = name.partition(b"/.")[0] + b"/"
+            root = name.partition(b"/.")[0] + b"/."
             related = [each for other, each in by_name.items() if other == name or other.startswith(root)]
             at, old_related, row = previous.get(queue["id"], (0.0, [], {}))
             if related != old_related or dashboard_time() - at > REUSE_S:
-                may_nest = len(related) > 1 or (has_next_page and last_name < root)
                 at = dashboard_time()
                 row = {**queue, "kind": "unknown", "holding": None}
                 read = partial(client.range, serializable=True, timeout=READ_TIMEOUT_S)
                 # The kind stays "unknown" if, for example, the key with a recipe's setting is unreadable or was
                 # overwritten.
                 with contextlib.suppress(RaftkvError, ValueError):
-                    row |= await _apply_rules(client, read, name, queue, may_nest=may_nest)
+                    row |= await _apply_rules(read, name, queue)
             self._recent[queue["id"]] = (at, related, row)
             return row
 
@@ -114,15 +110,18 @@ async def read_holders(client: AsyncClient, name: bytes) -> dict[str, bool]:
     The result maps each contender's lease id in hex to True for a holder and False for a waiter. It is empty if the
     holders cannot be determined.
     """
-    result = await client.range(name + b"/", prefix=True, sort="create", keys_only=True, limit=1000, serializable=True)
-    queue = [contender_row(item) for item in result.items if item.key == b"%s/%x" % (name, item.lease)]
-    row: Row = {"queue": queue, "more": result.count - len(result.items), "holding": None}
-    row |= await _apply_rules(
-        client, partial(client.range, serializable=True), name, row, may_nest=len(queue) < len(result.items)
-    )
+    prefix = name + b"/"
+    result = await client.range(prefix, prefix=True, sort="create", keys_only=True, limit=1000, serializable=True)
+    leases = [item.lease for item in result.items if is_contender(prefix, item.key, item.lease)]
+    if result.more and len(leases) < len(result.items):
+        # Older keys, such as those of nested locks, may have pushed the contenders beyond the limit.
+        contenders, _ = await read_contenders(client._context, client.namespace + prefix, READ_TIMEOUT_S)
+        leases = [kv.lease for kv in contenders]
+    row: Row = {"queue": leases, "more": result.count - len(result.items), "holding": None}
+    row |= await _apply_rules(partial(client.range, serializable=True), name, row)
     if row["holding"] is None:
         return {}
-    return {contender["lease"]: place < row["holding"] for place, contender in enumerate(row["queue"])}
+    return {f"{lease:x}": place < row["holding"] for place, lease in enumerate(leases)}
 
 
 async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
@@ -130,7 +129,6 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
     queues, revision = await _find_queues(client, prefix)
     read = partial(client.range, revision=revision)
     slots = asyncio.Semaphore(READS_AT_ONCE)
-    outer_names = {name[:end] for name in queues for end, byte in enumerate(name) if byte == ord("/")}
 
     async def read_contender(key: bytes) -> tuple[KeyValue, float | None]:
         async with slots:
@@ -149,7 +147,7 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
         # overwritten.
         with contextlib.suppress(PermissionDenied, ValueError):
             async with slots:
-                rules = await _apply_rules(client, read, name, row, may_nest=name in outer_names)
+                rules = await _apply_rules(read, name, row)
         holding = rules.get("holding")
         queue = [
             Contender(
@@ -167,7 +165,7 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
             # that part of the name from the key.
             root = name.partition(b"/.")[0]
             name = root + rules["name"].removeprefix(as_text(root)).encode()
-        return Lock(name, rules.get("kind", "unknown"), rules.get("limit"), rules.get("behind", "").encode(), queue)
+        return Lock(name, rules.get("kind", "unknown"), rules.get("limit"), queue)
 
     names_by_lock: dict[bytes, list[bytes]] = {}
     for name in queues:
@@ -216,10 +214,10 @@ def _is_lock(name: bytes) -> bool:
     return not name.endswith(b"/.adopted") and b"/.shards/worker/" not in name
 
 
-async def _apply_rules(client: AsyncClient, read: Read, name: bytes, queue: Row, *, may_nest: bool) -> Row:
+async def _apply_rules(read: Read, name: bytes, queue: Row) -> Row:
     recipe = _RECIPE.fullmatch(name)
     if recipe is None:
-        return {"kind": "lock", "holding": 1, **(await _with_nested(client, read, name) if may_nest else {})}
+        return {"kind": "lock", "holding": 1}
     count = len(queue["queue"]) + queue["more"]
     folder = name.rpartition(b"/")[0] + b"/"
     title = as_text(recipe[1])
@@ -252,24 +250,6 @@ async def _setting(read: Read, key: bytes) -> int:
     if not 0 < number < 2**63:
         raise ValueError(f"{as_text(key)} is out of range")
     return number
-
-
-async def _with_nested(client: AsyncClient, read: Read, name: bytes) -> Row:
-    """Return the changes to the row of the lock `name` that result from nested locks.
-
-    As in etcd, the lock `a` also waits for older contenders of the lock `a/b`. If such a contender is first in the
-    queue, the lock has no holder, and "behind" names the nested lock.
-    """
-    prefix = name + b"/"
-    result = await read(prefix, prefix=True, sort="create", keys_only=True, limit=1000)
-    first = next(
-        iter(await contenders_among(client._context, prefix, result.items, READ_TIMEOUT_S, namespace=client.namespace)),
-        None,
-    )
-    if first is None:
-        return {"holding": None}
-    first_name = first.key.rpartition(b"/")[0]
-    return {} if first_name == name else {"holding": 0, "behind": as_text(first_name)}
 
 
 async def _read_write_lock(read: Read, prefix: bytes) -> Row:

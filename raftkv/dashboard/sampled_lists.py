@@ -87,7 +87,7 @@ async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerat
             if page := dict(updater.page):
                 client = live.best_node_client() or live.client
                 if request.subject == SampleRequest.LOCKS:
-                    page["locks"] = await locks.describe(client, page["locks"], has_next_page=bool(page["next"]))
+                    page["locks"] = await locks.describe(client, page["locks"])
                 elif request.subject == SampleRequest.LEASES:
                     page["leases"] = await leases.describe(client, page["leases"])
                 yield page

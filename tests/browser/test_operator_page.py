@@ -390,8 +390,8 @@ def test_recipes_have_their_true_holders(page: Page, watched: WatchedCluster) ->
         check("r/pool", "semaphore with 3 permits · 3 holding · 1 waiting", "s1", "s2", "s3")
         check("r/rw", "2 holding · 2 waiting", "r1", "r2")
         check("r/db: shop", "1 within the share · 1 waiting", "b1")
-        # As in etcd, the lock r/a waits for the lock r/a/b, whose key lies under its prefix.
-        check("r/a", "0 holding · 1 waiting")
+        # The key of the lock r/a/b is older and lies under the prefix of r/a, but the two locks are independent.
+        check("r/a", "1 holding · 0 waiting", "outer")
         check("r/round", "0 inside · 1 waiting")
         loop_thread.run(leave("s2", "r1", "r2", "inner"))
         loop_thread.run(join("p2", recipes.DoubleBarrier(client, "r/round", 2, 60, owner="p2")))

@@ -34,9 +34,8 @@ def locks(settings: Settings, prefix: str) -> None:
     permission to read only some keys. Do not confuse this command with `raftkv lock list`, which acquires a lock named
     "list".
 
-    With `-o json`, each lock has the fields `name`, `kind`, `limit`, `behind` and `queue`. `behind` names a nested lock
-    that this lock is waiting for, such as a/b for the lock a. Each entry of `queue` has the fields `owner`, `holds`,
-    `mode`, `fence`, `lease` and `ttl`.
+    With `-o json`, each lock has the fields `name`, `kind`, `limit` and `queue`. Each entry of `queue` has the fields
+    `owner`, `holds`, `mode`, `fence`, `lease` and `ttl`.
     """
     from raftkv.cli.common.calls import create_client, run_coroutine
     from raftkv.client import PermissionDenied
@@ -71,15 +70,14 @@ def _rows(lock: Lock, as_hex: bool) -> Iterator[list[str]]:
     kind = lock.kind if lock.limit is None else f"{lock.kind} of {lock.limit}"
     for each in lock.queue:
         state = {True: "holds", False: "waits", None: "queued"}[each.holds]
-        state += f" to {each.mode}" if each.mode else f" behind {text(lock.behind)}" if lock.behind else ""
+        state += f" to {each.mode}" if each.mode else ""
         ttl = "-" if each.remaining_s is None else f"{each.remaining_s:.0f}s"
         yield [text(lock.name), kind, state, text(each.owner) or "-", str(each.fence), f"{each.lease:x}", ttl]
 
 
 def _lock_json(lock: Lock) -> dict[str, Any]:
     queue = [_contender_json(each) for each in lock.queue]
-    behind = _text_json("behind", lock.behind) if lock.behind else {"behind": None}
-    return {**_text_json("name", lock.name), "kind": lock.kind, "limit": lock.limit, **behind, "queue": queue}
+    return {**_text_json("name", lock.name), "kind": lock.kind, "limit": lock.limit, "queue": queue}
 
 
 def _contender_json(each: Contender) -> dict[str, Any]:

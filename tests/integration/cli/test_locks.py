@@ -60,7 +60,7 @@ def join(blocking_client):
 def test_holders_and_waiters_follow_the_rules_of_each_recipe(blocking_client, join, locks, raftkv_namespace):
     """A lock has one holder, a semaphore of 2 has two, and a read-write lock has the readers before the first writer.
 
-    As in etcd, the keys of the lock a/b lie in the queue of the lock a, which therefore waits behind a/b.
+    The locks a and a/b are independent, although the key of a/b is older and lies under the prefix of a.
     """
     client = blocking_client.async_client
     there = raftkv_namespace
@@ -82,11 +82,10 @@ def test_holders_and_waiters_follow_the_rules_of_each_recipe(blocking_client, jo
 
     found = {lock["name"].removeprefix(there): lock for lock in locks(there, "-o", "json")}
     holders = {name: [each["owner"] for each in lock["queue"] if each["holds"]] for name, lock in found.items()}
-    assert holders == {"a": [], "a/b": ["a/b"], "deploy": ["first"], "pool": ["s1", "s2"], "rw": readers}
+    assert holders == {"a": ["a"], "a/b": ["a/b"], "deploy": ["first"], "pool": ["s1", "s2"], "rw": readers}
     assert [(each["owner"], each["mode"]) for each in found["rw"]["queue"][-2:]] == [("w", "write"), ("late", "read")]
     assert found["pool"]["kind"] == "semaphore"
     assert found["pool"]["limit"] == 2
-    assert found["a"]["behind"] == f"{there}a/b"
 
     first, _ = found["deploy"]["queue"]
     key = blocking_client.get(f"deploy/{first['lease']}")

@@ -106,7 +106,7 @@ const KINDS = {
   unknown: () => ["holders unknown"],
 };
 
-function Lock({ lock: { name, kind, limit, holding, behind, queue, more }, leases, cluster, mayWrite }) {
+function Lock({ lock: { name, kind, limit, holding, queue, more }, leases, cluster, mayWrite }) {
   const [title, holds, holdingWord] = KINDS[kind](limit);
   const count = queue.length + more;
   const counts =
@@ -131,7 +131,6 @@ function Lock({ lock: { name, kind, limit, holding, behind, queue, more }, lease
   };
   return html`
     <${Card} title=${name} aside=${[title, ...counts].filter(Boolean).join(" · ")}>
-      ${behind && html`<p class="muted">The nested lock <span class="data">${behind}</span> comes first.</p>`}
       <ol class="queue">
         ${queue.map(contender)}
       </ol>
