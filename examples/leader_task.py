@@ -22,7 +22,7 @@ async def process(name: str) -> None:
                 tick = int(item.text) + 1 if item else 1
                 if tick > LAST:
                     return
-                await client.put("examples/ticks", str(tick), guards=[leadership.guard()])
+                await client.put("examples/ticks", str(tick))
                 print(f"tick {tick} by {name}, fence {leadership.fence}")
 
         await LeaderTask(client, "examples/ticker", count, value=name).run()  # returns after it has led once

@@ -18,7 +18,7 @@ async def process(name: str, done: asyncio.Queue[tuple[str, ScheduledRun]]) -> N
     async with AsyncClient() as client:  # its own client, like a real process
 
         async def report(run: ScheduledRun) -> None:
-            await client.put("examples/report", run.time.isoformat(), guards=[run.guard])
+            await client.put("examples/report", run.time.isoformat())
             done.put_nowait((name, run))
 
         await ScheduledTask(client, "examples/reporter", report, every=0.5).run()

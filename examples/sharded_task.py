@@ -23,7 +23,7 @@ async def process(name: str) -> AsyncIterator[ShardedTask]:
             offset = int(item.text) if item else 0
             while True:
                 offset += 1
-                await client.put(f"examples/offsets/{feed}", str(offset), guards=[hold])
+                await client.put(f"examples/offsets/{feed}", str(offset))
                 await asyncio.sleep(0.5)
 
         async with ShardedTask(client, "examples/feeds", 12, poll, owner=name) as task:

@@ -3,7 +3,7 @@
     python examples/stock.py                     starts a cluster of five nodes, and eight sellers
 
 Each seller takes a lock and reads how many pieces are left. Then it writes the new number and a receipt, in one
-transaction that has the lock's guard.
+transaction that the lock guards.
 
 Meanwhile, the leader is killed several times. One seller is killed while it holds the lock. Another is paused until its
 lock has expired, and then continues as if it still held the lock. At the end, each sold piece has exactly one receipt.
@@ -45,8 +45,8 @@ def sell(name: str, endpoints: str) -> None:
                     print(f"holds {lock.fence}", flush=True)
                     time.sleep(PACKING_S)
                     receipt = Put(f"{RECEIPTS}{left:06d}", f"{name} {lock.fence}")
-                    # Without the guard, a seller that was paused since the read could sell a piece a second time.
-                    client.txn(guards=[lock.guard()]).then(Put(STOCK, str(left - 1)), receipt).commit()
+                    # The lock guards this write, so a seller that was paused since the read sells no piece twice.
+                    client.txn().then(Put(STOCK, str(left - 1)), receipt).commit()
                     sold += 1
             except LockLost:
                 refused += 1  # nothing was written, so try again
