@@ -231,8 +231,8 @@ def guards_of(guards: Any) -> tuple[Guard, ...] | Default:
 
     `DEFAULT` stays as it is, because the default guards are read anew for each request.
     """
-    if isinstance(guards, Default):
-        return guards
+    if guards is DEFAULT:
+        return Default.DEFAULT
     if not guards:
         return ()
     is_several = isinstance(guards, Iterable) and not isinstance(guards, str | bytes)

@@ -43,8 +43,6 @@ def covers(delete: DeleteRangeRequest, key: bytes) -> bool:
 
 def refuse_deleting_guards(request: PutRequest | DeleteRangeRequest | TxnRequest, lock_keys: Iterable[bytes]) -> None:
     """Raise InvalidRequest if `request` deletes a range that contains the key of one of the locks that guard it."""
-    if isinstance(request, PutRequest):
-        return
     ranges = [each for each in writes_in(request) if isinstance(each, DeleteRangeRequest) and each.range_end]
     for key in lock_keys if ranges else ():
         if any(covers(each, key) for each in ranges):

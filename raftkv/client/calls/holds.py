@@ -67,6 +67,8 @@ class Holds:
             return False
         if isinstance(request, PutRequest):
             return request.key in self._by_key
+        if isinstance(request, LeaseRevokeRequest):
+            return request.ID in self._by_lease
         if isinstance(request, TxnRequest):
             return any(map(self.is_affected_by, writes_in(request)))
         return any(self._removed_by(request))

@@ -69,6 +69,10 @@ class Grace:
         if _role.get().is_awaited and not is_background.get():
             self._calls.add(call)
 
+    def begin_follow_up(self, call: object) -> None:
+        """Track `call` until `end`, even during a grace period, because it completes earlier work."""
+        self._calls.add(call)
+
     def end(self, call: object) -> None:
         """Stop tracking `call`. Do nothing if it is not tracked."""
         self._calls.discard(call)

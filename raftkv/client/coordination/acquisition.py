@@ -36,7 +36,6 @@ from typing import Final
 
 from raftkv.client import callbacks
 from raftkv.client.calls.holds import Hold, Holds
-from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.coordination.block_writes import BlockWrites
 from raftkv.client.coordination.keepalive import REVOKED_REASON
 from raftkv.client.coordination.lease import Lease, LeaseState, duty_of, log_unconfirmed_release
@@ -401,19 +400,24 @@ class Acquisition(abc.ABC):
         """
         if not self.block_writes.is_expected:
             return timeout
+        grace = self.context.pool.grace
         # The grace period of `close` must not end between the last write and the release.
-        with requests_as(Role.FOLLOW_UP), self.context.pool.grace.one_call():
+        grace.begin_follow_up(call := object())
+        try:
             await self.block_writes.pause()
-            if self.block_writes.is_idle:
-                return timeout
-            budget = TimeoutBudget(timeout_from(timeout, self.context.timeout))
-            try:
-                async with asyncio.timeout(budget.total_s):
-                    await self.block_writes.wait_until_idle()
-            except TimeoutError:
-                text = f"a write in the block of {self.key_text} got no answer within {budget.total_s:g} s"
-                raise DeadlineExceeded(text, code="NO_ANSWER") from None
-            return budget.remaining()
+            return timeout if self.block_writes.is_idle else await self._wait_for_block_writes(timeout)
+        finally:
+            grace.end(call)
+
+    async def _wait_for_block_writes(self, timeout: TimeoutArg) -> TimeoutArg:
+        budget = TimeoutBudget(timeout_from(timeout, self.context.timeout))
+        try:
+            async with asyncio.timeout(budget.total_s):
+                await self.block_writes.wait_until_idle()
+        except TimeoutError:
+            text = f"a write in the block of {self.key_text} got no answer within {budget.total_s:g} s"
+            raise DeadlineExceeded(text, code="NO_ANSWER") from None
+        return budget.remaining()
 
     async def _release(self, timeout: TimeoutArg) -> None:
         if self._phase is _Phase.TAKEN_AWAY:

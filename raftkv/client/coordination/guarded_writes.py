@@ -18,7 +18,7 @@ from raftkv.client.coordination.repeatable import TimeoutBudget
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, DeadlineExceeded, InvalidRequest, LockLost, RaftkvError, RequestTooLarge
 from raftkv.client.keys import encoding_error
-from raftkv.client.methods import RANGE, TXN, Method, ResponseT
+from raftkv.client.methods import PUT, RANGE, TXN, Method, ResponseT
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.txn import TXN_OPS_MAX, Guards, guards_of
 
@@ -48,7 +48,8 @@ def send_write(
                 request.guards.add(key=guard.key, token=guard.token)
         except ValueError as error:
             raise encoding_error(error) from None
-        refuse_deleting_guards(request, (guard.key for guard in given))
+        if method is not PUT:
+            refuse_deleting_guards(request, [guard.key for guard in given])
     return context.write(method, request, timeout)
 
 
@@ -65,7 +66,8 @@ async def _send_in_blocks(
         if lock.block_writes.is_paused:
             return await _send_after_release(context, method, request, lock, timeout)
     _check_held(context, locks)
-    refuse_deleting_guards(request, (lock.full_key for lock in locks))
+    if method is not PUT:
+        refuse_deleting_guards(request, [lock.full_key for lock in locks])
     for lock in locks:
         lock.block_writes.begin()
     try:
@@ -83,6 +85,7 @@ async def _send_in_blocks(
                 # Only the cluster knows its limits. If the guards may have pushed the request over one, fewer may fit.
                 if not sent or not (isinstance(error, RequestTooLarge) or error.code == "TOO_MANY_OPS"):
                     raise
+            request.ClearField("guards")
             sent_count = max(sent_count // 2, GUARDS_MAX) if sent_count > GUARDS_MAX else sent_count // 2
             _check_held(context, [lock for lock in locks if lock.guards_block])
     finally:
@@ -103,7 +106,6 @@ def _send_with(
     locks: Sequence[Acquisition],
     timeout: TimeoutArg,
 ) -> Awaitable[ResponseT]:
-    del request.guards[:]
     for lock in locks:
         request.guards.add(key=lock.full_key, token=lock.fence)
     if len(locks) <= GUARDS_MAX:

@@ -246,4 +246,5 @@ async def _revoke(context: ClientContext, id: int, budget: TimeoutBudget) -> Non
     call = call_repeatable(context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
     # The program may have passed the lease of one of its own locks to `keep_alive`. That lock must know that its own
     # client has revoked the lease.
-    await context.pool.shared(Holds).follow(request, call)
+    holds = context.pool.shared(Holds)
+    await (holds.follow(request, call) if holds.is_affected_by(request) else call)

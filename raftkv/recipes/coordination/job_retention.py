@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Closed, Delete, Duration, Get, Key, Put, RaftkvError, RangeResult
 from raftkv.client.for_recipes import SharedLease, lock_queue
+from raftkv.common.lock_keys import contender_ranges
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S
 from raftkv.recipes.coordination.job_records import JobKeys
@@ -67,7 +68,7 @@ class Retention:
         client = self._client
         keys = self._keys
         queue = keys.election + b"/"
-        reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
+        reads = Get(keys.prefix, prefix=True), *(Get(start, end) for start, end in contender_ranges(queue))
         result = await client.commit(Branches(then=reads), guards=())
         own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
         own = tuple(item for item in own if item.key == keys.record or keys.number_of(item.key) is not None)

@@ -315,7 +315,7 @@ class _Worker:
             name = f"worker/{self._id}"
             value = json.dumps({"shards": task._shards}, ensure_ascii=False).encode()
         else:
-            # Escape the name, or else the lock of the shard `a` would wait for the lock of the shard `a/b`.
+            # Escape the name, so that it is a single segment of the key and does not begin with a dot.
             name = "shard/" + quote(shard, safe="").replace(".", "%2E")
             value = candidate_value(task._owner) + _BEFORE_ID + self._id.encode()
         claim = self.claims[shard] = _Claim(task._client.lock(task._prefix + name.encode(), task._ttl_s, owner=value))
