@@ -221,8 +221,8 @@ def test_a_quota_waits_for_its_count(slow_node, monkeypatch):
 def test_a_large_delete_waits(slow_node, monkeypatch, guard):
     """Applying the delete takes 11 s, in 110 steps that the node's status counts.
 
-    The range from "k" to "the end" has all keys, and its end marks the request in the log. With a guard, which holds
-    because k0 was created at revision 2, the command sends a transaction instead of a plain delete.
+    The range from "k1" to "the end" has all keys but k0, and its end marks the request in the log. With a guard, which
+    holds because k0 was created at revision 2, the command sends a transaction instead of a plain delete.
     """
     apply_batch = StateMachine._apply_batch
 
@@ -235,9 +235,9 @@ def test_a_large_delete_waits(slow_node, monkeypatch, guard):
         return (yield from apply_batch(machine, entries, conf))
 
     monkeypatch.setattr(StateMachine, "_apply_batch", slowly)
-    code, said = slow_node.run("del", "k", "the end", "--range", *guard)
+    code, said = slow_node.run("del", "k1", "the end", "--range", *guard)
     assert code == 0
-    assert said == f"{CHANGES}\n"
+    assert said == f"{CHANGES - 1}\n"
     assert slow_node.took_s > STALL_S
 
 
