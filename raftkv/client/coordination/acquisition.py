@@ -12,8 +12,8 @@ An acquisition goes through these phases:
 
     ACQUIRING --mark_held--> HOLDING --somebody else deletes the key--> TAKEN_AWAY --release--> LOST_AT_RELEASE
 
-    HOLDING --its own client deletes the key or revokes the lease--> GIVEN_AWAY --a grace period passes--> HOLDING
-    GIVEN_AWAY --release--> RELEASED
+    HOLDING --its own client deletes the key or revokes the lease--> GIVEN_AWAY --release--> RELEASED
+    GIVEN_AWAY --a grace period passes, or `check` fails--> HOLDING
     ACQUIRING, HOLDING, TAKEN_AWAY --abandon unless lost, let_run_out--> RELEASED
     ACQUIRING --release--> RELEASED
     HOLDING --release--> RELEASED --somebody else had revoked the lease--> LOST_AT_RELEASE
@@ -255,6 +255,9 @@ class Acquisition(abc.ABC):
     def check(self) -> None:
         """Raise LockLost unless the lock is certainly held. Does not block."""
         if not self.is_held:
+            # The program still needs the lock that its own client has removed, so its block must not end normally.
+            if self._phase is _Phase.GIVEN_AWAY:
+                self._phase = _Phase.HOLDING
             raise self.not_held_error()
 
     def raise_if_lost(self) -> None:
@@ -340,7 +343,7 @@ class Acquisition(abc.ABC):
     def _end_grace(self) -> None:
         if self._phase is _Phase.GIVEN_AWAY:
             self._phase = _Phase.HOLDING
-            self._interrupt_block()
+        self._interrupt_block()
 
     def mark_lost(self, reason: str) -> None:
         """Mark the lock lost because its key is gone, and call the callbacks that were passed to `when_lost`."""

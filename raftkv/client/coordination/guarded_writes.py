@@ -80,7 +80,7 @@ async def _send_in_blocks(
                     refusal.add_note(DEFAULT_GUARD_NOTE)
                     raise
                 lost.note_refusal()
-                raise _loss_error(context, lost) from refusal
+                raise _explained(context, lost.not_held_error()) from refusal
             except InvalidRequest as error:
                 # Only the cluster knows its limits. If the guards may have pushed the request over one, fewer may fit.
                 if not sent or not (isinstance(error, RequestTooLarge) or error.code == "TOO_MANY_OPS"):
@@ -94,9 +94,11 @@ async def _send_in_blocks(
 
 
 def _check_held(context: ClientContext, locks: list[Acquisition]) -> None:
-    for lock in locks:
-        if not lock.is_held:
-            raise _loss_error(context, lock)
+    try:
+        for lock in locks:
+            lock.check()
+    except LockLost as loss:
+        raise _explained(context, loss) from None
 
 
 def _send_with(
@@ -145,12 +147,11 @@ async def _find_lost(context: ClientContext, locks: Sequence[Acquisition]) -> Ac
     return None
 
 
-def _loss_error(context: ClientContext, lock: Acquisition) -> RaftkvError:
-    """Return the error for a write whose block has lost `lock`."""
+def _explained(context: ClientContext, loss: LockLost) -> RaftkvError:
+    """Return the error for a write whose block has lost its lock."""
     context.pool.ensure_open()
     # Closing a client ends its locks, but its writes must fail as all its other calls do.
     if keepalive_of(context).closing:
         return Closed("this client is closed")
-    error = lock.not_held_error()
-    error.add_note(DEFAULT_GUARD_NOTE)
-    return error
+    loss.add_note(DEFAULT_GUARD_NOTE)
+    return loss

@@ -91,16 +91,17 @@ def test_a_background_task_campaigns_again_if_its_work_returns_after_a_loss(bloc
     assert errors(caplog) == []
 
 
-def test_run_returns_and_logs_an_error_if_its_work_returns_after_a_loss(blocking_client, take_away, caplog):
-    def lose(leadership):
-        take_away(leadership.guard())
-        leadership.lost.wait()
-        return "result"
+def test_run_campaigns_again_if_its_work_returns_after_a_loss(blocking_client, take_away, caplog):
+    def lose_once(leadership):
+        if task.times_led == 1:
+            take_away(leadership.guard())
+            leadership.lost.wait()
+        return task.times_led
 
-    assert LeaderTask(blocking_client, "reports", lose).run() == "result"
+    task = LeaderTask(blocking_client, "reports", lose_once, pause_s=0)
 
-    [error] = errors(caplog)
-    assert "'reports': the work has returned without the leadership" in error
+    assert task.run() == 2
+    assert errors(caplog) == []
 
 
 def test_run_logs_no_error_if_the_task_was_also_stopped(blocking_client, take_away, caplog):

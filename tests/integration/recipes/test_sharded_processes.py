@@ -114,7 +114,7 @@ def test_a_thread_that_cleans_up_within_the_ttl_of_its_lost_shard_is_not_reporte
         if has_cleaned_up.is_set():
             hold.lost.wait()
             return
-        raftkv_client.delete("feeds/", prefix=True)
+        raftkv_client.delete("feeds/", prefix=True, guards=[])
         hold.lost.wait()
         has_cleaned_up.wait(1)
         has_cleaned_up.set()

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -87,11 +88,22 @@ async def test_a_holder_knows_at_once_that_its_own_client_has_removed_its_lock(c
 
         assert not lock.held
         assert lock.lost.is_set()
-        with pytest.raises(LockLost, match="its own client"):
-            lock.check()
-        with pytest.raises(LockLost):
-            await client.put("k", "v", guards=[lock])
         await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("use", ["check", "default guard", "explicit guard"])
+async def test_a_block_that_uses_the_lock_after_removing_it_fails_although_it_catches_the_error(client, use):
+    async def hold():
+        async with client.lock("x") as lock:
+            await client.delete(lock.key)
+            with contextlib.suppress(LockLost):
+                if use == "check":
+                    lock.check()
+                await client.put("k", "v", **({"guards": [lock]} if use == "explicit guard" else {}))
+
+    with pytest.raises(LockLost, match="its own client"):
+        await hold()
+    assert await client.get("k") is None
 
 
 async def test_a_branch_that_was_not_taken_removes_nothing(client, other):

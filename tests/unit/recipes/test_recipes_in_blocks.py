@@ -39,9 +39,11 @@ async def lost_block(client):
     """Be inside the block of a lock that its client knows to be lost. The block is not cancelled for 200 s."""
     async with client.lock("lost", ttl=600) as lock:
         await client.delete(lock.key)
+        yield
         with pytest.raises(LockLost):
             await client.put("k", "v")
-        yield
+        with pytest.raises(LockLost):
+            await lock.release()
 
 
 @pytest.mark.parametrize("kind", TASKS)
