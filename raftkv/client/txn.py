@@ -231,7 +231,8 @@ def guards_of(guards: Any) -> tuple[Guard, ...] | Default:
 
     `DEFAULT` stays as it is, because the default guards are read anew for each request.
     """
-    if guards is DEFAULT:
+    # A wrapper that passes on its own `guards=None` must not turn the fencing off.
+    if guards is DEFAULT or guards is None:
         return Default.DEFAULT
     if not guards:
         return ()

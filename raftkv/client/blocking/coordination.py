@@ -365,7 +365,13 @@ class BlockingBaseLock(Block):
         """Run `acquire` in the loop thread, then create a new `lost` event for this acquisition, and enter `block`."""
         caller = Caller.current()
         lock = self._wrapped
-        abandon = lock.abandon if block is None else lock._abandon_block
+
+        def abandon(_: object = None) -> None:
+            # Refer to `self`, which would otherwise be collected with a warning before this runs in the loop thread.
+            if block is None:
+                self._wrapped.abandon()
+            else:
+                self._wrapped._abandon_block()
 
         async def acquire_and_track_loss() -> Acquisition:
             self._before_acquire()
@@ -378,7 +384,7 @@ class BlockingBaseLock(Block):
             lock.when_lost(lost.set)
             return acquisition
 
-        acquisition = self._loop_thread.run(acquire_and_track_loss(), undo=lambda _: abandon())
+        acquisition = self._loop_thread.run(acquire_and_track_loss(), undo=abandon)
         try:
             # The loop thread has changed only its own copy of this thread's context.
             open_blocks.continue_under(acquisition, still_open(lock._blocks))

@@ -125,12 +125,15 @@ class Acquisition(abc.ABC):
         self._phase = _Phase.ACQUIRING
         self.lost: Final = asyncio.Event()
         self.block_writes: Final = BlockWrites()
+        self._duty.block_writes = self.block_writes
         self._namespace = namespace
         self._lost_error_class = lost_error_class
         # A loss that the lock has detected itself, such as a deleted key. The property `loss` also covers the loss of
         # the lease.
         self._found_loss: Loss | None = None
         self._hold = Hold()
+        # Whether the program has asked for the lock's state after its loss, or for the event `lost`.
+        self.may_have_seen_loss = False
         # The `loop.time()` at which the lock will have been held for a third of its ttl.
         self._first_third_ends_at = 0.0
         self._lost_callbacks: Final = callbacks.Callbacks()
@@ -214,8 +217,11 @@ class Acquisition(abc.ABC):
 
     @property
     def is_known_lost(self) -> bool:
-        """Whether the lock is lost, or the cluster has rejected a write because of its guard."""
-        return self.is_lost or self._hold.was_refused
+        """Whether the lock is lost, or the cluster has rejected a write because of its guard.
+
+        A removal by the lock's own client counts only if it may have stopped the work, and was not just its last step.
+        """
+        return self.must_report_loss or self._hold.was_refused or (self.is_lost and self.may_have_seen_loss)
 
     @property
     def guards_block(self) -> bool:
@@ -475,7 +481,19 @@ class Acquisition(abc.ABC):
             self.lease.abandon()
         else:
             self._stop_holding()
-            self.block_writes.when_idle(self.lease.abandon)
+            self._abandon_after_block_writes()
+
+    def _abandon_after_block_writes(self) -> None:
+        """Revoke the lease in the background, but keep renewing it while a write of the block is in flight."""
+
+        async def abandon_later() -> None:
+            await self.block_writes.wait_until_idle()
+            self.lease.abandon()
+
+        if self.block_writes.is_idle:
+            self.lease.abandon()
+        else:
+            self.context.pool.tasks.spawn_awaited_by_close(abandon_later, "release")
 
     def begin_block(self) -> None:
         """Record that the end of an `async with` block will release the lock.

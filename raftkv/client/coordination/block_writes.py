@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Callable
 from typing import Final
 
 from raftkv.client.callbacks import Callbacks
@@ -62,13 +61,6 @@ class BlockWrites:
         self._in_flight -= 1
         if not self._in_flight:
             self._on_idle.fire()
-
-    def when_idle(self, callback: Callable[[], None]) -> None:
-        """Call `callback` as soon as no write is in flight."""
-        if self._in_flight:
-            self._on_idle.add(callback)
-        else:
-            callback()
 
     async def pause(self) -> None:
         """Hold new writes back until `resume`."""

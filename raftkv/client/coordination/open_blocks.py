@@ -171,17 +171,19 @@ def guarding_locks(client: PoolSlot) -> list[Acquisition]:
     locks: list[Acquisition] = []
     if not (entries := _entries.get()):
         return locks
-    held_alone: set[bytes] = set()
+    inner_prefixes: set[bytes] = set()
     for block, acquisition, guards_writes in reversed(entries):
         if not guards_writes or acquisition.context.pool_slot is not client or block.state is _State.FORGOTTEN:
             continue
-        place = block._place
-        # A task that has taken its block's lock anew is its rightful holder, although that block has lost it.
-        if not acquisition.guards_block or acquisition in locks[-1:] or (place and place.prefix in held_alone):
+        if not acquisition.guards_block or acquisition in locks[-1:]:
             continue
+        if (place := block._place) is not None:
+            # A task that has taken its block's lock anew is a rightful holder, although that block has lost the lock.
+            # The open block of another reader still counts, because it may hold its lock too.
+            if place.prefix in inner_prefixes and (place.holders_max == 1 or block.state is _State.ENDED):
+                continue
+            inner_prefixes.add(place.prefix)
         locks.append(acquisition)
-        if place and place.holders_max == 1:
-            held_alone.add(place.prefix)
     return locks
 
 

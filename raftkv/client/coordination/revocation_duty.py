@@ -25,6 +25,7 @@ There is no state for a revoked lease. `revoke` leaves the state as it is, and a
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import enum
 import math
@@ -38,6 +39,7 @@ from raftkv.client import clock
 from raftkv.client.calls.holds import Holds
 from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.coordination.block_writes import BlockWrites
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.revoker import Revoker
 from raftkv.client.deadline_scope import no_deadline
@@ -54,6 +56,9 @@ REVOKE_TIMEOUT_S: Final = 2.0
 # This timeout replaces `REVOKE_TIMEOUT_S` once a revocation on etcd has got no response, because etcd's leader election
 # alone may take 2 s.
 REVOKE_EXTENDED_S: Final = 10.0
+# The longest that a revocation in the background waits for the writes of a lock's block. A closing client must still
+# have time to send it.
+BLOCK_WRITES_WAIT_S: Final = 1.0
 
 
 class DutyState(enum.Enum):
@@ -95,6 +100,8 @@ class RevocationDuty:
         self.lease_id = existing_id or random_lease_id(for_lock=for_lock)
         self.is_adopted: Final = existing_id != 0
         self.is_in_block = False
+        # The writes of a lock's block, which a revocation must not overtake. The lock sets this.
+        self.block_writes: BlockWrites | None = None
         self.found_gone_at = math.inf
         self._state = DutyState.BORROWED if existing_id else DutyState.NONE
         # The number of this client's grant requests that may be executed, each of which could create the lease. With 0,
@@ -207,7 +214,13 @@ class RevocationDuty:
             # revoking the lease.
             pool.shared(Holds).expect(lease_pb2.LeaseRevokeRequest(ID=self.lease_id))
         revoke_in_background(
-            self.context, self.lease_id, ttl_s, grants=self._grants, is_grant_in_doubt=is_in_doubt, name=self._name
+            self.context,
+            self.lease_id,
+            ttl_s,
+            grants=self._grants,
+            is_grant_in_doubt=is_in_doubt,
+            name=self._name,
+            after=self.block_writes,
         )
 
 
@@ -226,17 +239,32 @@ def revoke_timeout_s(context: ClientContext) -> float:
 
 
 def revoke_in_background(
-    context: ClientContext, id: int, ttl_s: float, *, grants: int = 1, is_grant_in_doubt: bool = False, name: str = ""
+    context: ClientContext,
+    id: int,
+    ttl_s: float,
+    *,
+    grants: int = 1,
+    is_grant_in_doubt: bool = False,
+    name: str = "",
+    after: BlockWrites | None = None,
 ) -> None:
-    """Revoke a lease in the background, unless the client is closed. `Revoker.revoke` describes the arguments."""
+    """Revoke a lease in the background, unless the client is closed.
+
+    The revocation briefly waits for the writes `after`. `Revoker.revoke` describes the other arguments.
+    """
     # A client may have closed itself because the program is ending (`has_given_up`), which interrupts its releases.
     # Pass the lease to the `Revoker` in that case too, so that it logs the unconfirmed release.
     if not context.pool.closed or context.pool.has_given_up:
-        send = partial(_try_to_revoke, context, id)
+        send = partial(_try_to_revoke, context, id, after)
         context.pool.shared(Revoker).revoke(send, ttl_s, grants=grants, is_grant_in_doubt=is_grant_in_doubt, name=name)
 
 
-async def _try_to_revoke(context: ClientContext, id: int) -> None:
+async def _try_to_revoke(context: ClientContext, id: int, after: BlockWrites | None) -> None:
+    # A closing client revokes its leases without waiting for their blocks to end.
+    if after is not None and not after.is_idle:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(BLOCK_WRITES_WAIT_S):
+                await after.wait_until_idle()
     timeout = timeout_from(revoke_timeout_s(context), context.timeout)
     await _revoke(context, id, TimeoutBudget(timeout, REVOKE_EXTENDED_S))
 

@@ -341,7 +341,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             context = self._user_context.copy()
             context.run(guard_work_by, leadership._lock)
             result = context.run(call_synchronous, self._work, leadership)
-        return Returned.now(result, self._client.async_client, leadership._lock)
+        return Returned.now(result, self._client.async_client, leadership._lock, was_notified=leadership.was_notified)
 
     def _lead(self, leadership: _TaskLeadership, results: list[Returned[T]]) -> None:
         if self._keys is None or self._retention is None:

@@ -25,6 +25,7 @@ from raftkv.client import (
     Leadership,
     Lock,
     LockLost,
+    LockState,
     QuotaExceeded,
     RaftkvError,
     Text,
@@ -68,9 +69,13 @@ class Returned(Generic[T]):
     """Whether the leadership was known to be lost by then. Closing the client does not count as a loss."""
 
     @classmethod
-    def now(cls, result: T, client: AsyncClient, leadership: Lock) -> Returned[T]:
-        """Describe a call that has just returned `result` under `leadership`."""
-        return cls(result, is_known_lost(leadership) and not is_closing(client))
+    def now(cls, result: T, client: AsyncClient, leadership: Lock, *, was_notified: bool = False) -> Returned[T]:
+        """Describe a call that has just returned `result` under `leadership`.
+
+        `was_notified` says that a blocking function has seen its leadership end.
+        """
+        is_lost = is_known_lost(leadership) or (was_notified and leadership.state is LockState.LOST)
+        return cls(result, is_lost and not is_closing(client))
 
 
 class CampaignPolicy:

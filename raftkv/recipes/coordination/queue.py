@@ -384,7 +384,7 @@ class _ClaimAcquisition(RecipeAcquisition):
             with no_deadline(), requests_as(Role.FOLLOW_UP), contextlib.suppress(RaftkvError):
                 await self.end_claim(self, has_failed, timeout)
         except BaseException:
-            self.block_writes.when_idle(self.lease.abandon)
+            self._abandon_after_block_writes()
             raise
         finally:
             self.block_writes.resume()

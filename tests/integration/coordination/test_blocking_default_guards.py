@@ -4,6 +4,7 @@
 holder does not notice for 2 s, so only the cluster can reject its writes.
 """
 
+import asyncio
 import contextlib
 import contextvars
 import gc
@@ -12,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raftkv import Client, InvalidRequest, Key, LockLost, Put
+from raftkv import AsyncClient, Client, InvalidRequest, Key, LockLost, Put
 from raftkv.recipes.blocking import Counter, EventLog, LeaderTask, Queue, Saga, ScheduledTask, ShardedTask, Step
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -221,6 +222,47 @@ def test_leader_task_run_campaigns_again_if_its_work_returns_after_a_loss(client
     task.run()
 
     assert data(client) == ["term 2"]
+
+
+@pytest.mark.parametrize(("waits_for_the_loss", "times_led"), [(False, 1), (True, 2)])
+def test_work_that_removes_its_own_leadership_is_repeated_unless_that_was_its_last_step(
+    client, waits_for_the_loss, times_led
+):
+    def work(leadership):
+        if task.times_led == 1:
+            give_away(client, leadership)
+            assert not waits_for_the_loss or leadership.lost.wait(30)
+
+    task = LeaderTask(client, "x", work, pause_s=0.01)
+    task.run()
+
+    assert task.times_led == times_led
+
+
+def test_the_tasks_of_a_block_make_their_last_writes_after_all_tasks_were_cancelled(client, endpoints):
+    """A signal handler cancels all tasks. `main` does not await its workers, so only its release waits for them."""
+
+    async def work(async_client, key):
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await async_client.put(key, "stopped")
+
+    async def main():
+        async_client = AsyncClient(endpoints, namespace=client.namespace)
+        async with async_client.lock("x"):
+            workers = [asyncio.create_task(work(async_client, f"state/{n}")) for n in range(3)]
+            await asyncio.sleep(0)
+            # The order makes the workers begin their writes before the block ends.
+            for task in (*workers, *(asyncio.all_tasks() - set(workers))):
+                task.cancel()
+            await asyncio.sleep(60)
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(main())
+
+    assert len(client.range("state/", prefix=True)) == 3
+    assert client.lock("x").holder() is None
 
 
 def test_a_step_of_a_saga_begins_with_no_blocks(client):

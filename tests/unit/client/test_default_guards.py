@@ -80,12 +80,12 @@ def other(virtual, member):
 
 @pytest.fixture
 def slow_puts(monkeypatch):
-    """Delay each put by 1 s on its way to the cluster, so that a later request overtakes it."""
+    """Delay each put by 2 s on its way to the cluster, so that a later request overtakes it."""
     call = RpcCaller.call
 
     async def delayed(context, method, *arguments):
         if method is PUT:
-            await asyncio.sleep(1)
+            await asyncio.sleep(2)
         return await call(context, method, *arguments)
 
     monkeypatch.setattr(RpcCaller, "call", delayed)
@@ -153,6 +153,14 @@ async def test_explicit_guards_replace_the_default(client, other):
         await other.delete(lock.key)
 
         await client.put("data", "new", guards=[explicit])
+
+
+async def test_none_counts_as_an_omitted_argument(client, other):
+    async with client.lock("x") as lock:
+        await other.delete(lock.key)
+
+        with pytest.raises(LockLost):
+            await client.put("data", "new", guards=None)
 
 
 async def test_reads_other_clients_and_locks_without_a_block_are_not_affected(client, other):
@@ -300,14 +308,15 @@ async def test_a_write_during_the_release_fails_if_the_release_finds_a_loss(clie
     assert (await other.get("data")).text == "old"
 
 
-async def test_a_task_of_a_lost_block_may_take_the_lock_anew(client, other):
+@pytest.mark.parametrize("kind", ["lock", "write lock", "read lock"])
+async def test_a_task_of_a_lost_block_may_take_the_lock_anew(client, other, kind):
     async def again():
         await asyncio.sleep(10)
-        async with client.lock("x"):
+        async with GUARDING[kind](client):
             await client.put("data", "new")
 
     with pytest.raises(LockLost):  # noqa: PT012
-        async with client.lock("x") as lock:
+        async with GUARDING[kind](client) as lock:
             task = asyncio.create_task(again())
             await other.delete(lock.key)
             await asyncio.sleep(5)
@@ -403,6 +412,32 @@ async def test_a_task_that_is_created_as_the_last_step_writes_before_the_release
 
     assert (await other.get("data")).text == "new"
     await task
+
+
+@pytest.mark.usefixtures("slow_puts")
+async def test_a_cancelled_block_keeps_its_lock_for_a_write_that_takes_longer_than_the_ttl(client):
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0.1), client.lock("x", ttl=1):
+            task = asyncio.create_task(client.put("data", "new"))
+            await asyncio.sleep(60)
+
+    await task
+
+
+@pytest.mark.usefixtures("slow_puts")
+async def test_closing_the_client_lets_the_release_follow_the_writes_in_flight(client):
+    async def hold():
+        async with client.lock("x"):
+            tasks.append(asyncio.create_task(client.put("data", "new")))
+            await asyncio.sleep(60)
+
+    tasks = [asyncio.create_task(hold())]
+    await asyncio.sleep(1.6)
+    await client.close()
+
+    loss, written = await asyncio.gather(*tasks, return_exceptions=True)
+    assert isinstance(loss, LockLost)
+    assert written.revision
 
 
 async def test_a_call_of_several_requests_may_outlast_its_block(client):

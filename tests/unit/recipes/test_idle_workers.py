@@ -82,6 +82,24 @@ async def test_run_campaigns_again_if_its_work_returns_after_a_loss(make, store,
     assert logged(caplog, "ERROR") == []
 
 
+@pytest.mark.parametrize(("then", "times_led"), [("returns", 1), ("tests held", 2), ("awaits lost", 2)])
+async def test_work_that_deletes_its_own_key_is_repeated_unless_that_was_its_last_step(make, then, times_led):
+    client = make()
+
+    async def work(leadership):
+        if task.times_led == 1:
+            await client.delete(leadership.key)
+            if then == "tests held":
+                assert not leadership.held
+            elif then == "awaits lost":
+                await leadership.lost.wait()
+
+    task = LeaderTask(client, "reports", work)
+    await task.run()
+
+    assert task.times_led == times_led
+
+
 async def test_a_rejected_write_in_a_nested_block_reveals_the_loss_of_the_leadership(make):
     """The write has two guards, so the rejection alone does not say which lock is lost."""
     client = make()
