@@ -270,7 +270,7 @@ def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
 # Each row has a mutant and a seed that finds it.
 MUTANTS = (
-    (a_session_forgets_its_answers, 22),
+    (a_session_forgets_its_answers, 5),
     (the_sdk_calls_an_unknown_outcome_a_failure, 10),
     (the_sdk_trusts_its_lease_too_long, 0),
     (a_lock_with_a_holder_seems_free, 6),
@@ -281,7 +281,7 @@ MUTANTS = (
     (reads_skip_the_quorum, 0),
     (watches_skip_what_a_snapshot_brings, 24),
     (waiters_overtake_their_predecessors, 2),
-    (waiters_sleep_through_a_release, 31),
+    (waiters_sleep_through_a_release, 42),
     (watches_outlive_their_permission, 1),
     (reads_need_no_permission, 1),
     (quotas_refuse_nothing, 4),
