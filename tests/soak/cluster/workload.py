@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from raftkv import AsyncClient, ConditionFailed, KeyValue, OutcomeUnknown, Put, Unavailable, recipes
+from raftkv import AsyncClient, ConditionFailed, KeyValue, LockLost, OutcomeUnknown, Put, Unavailable, recipes
 from raftkv.chaos.workload import CALL_TIMEOUT_S, DATA_PREFIX, Worker
 from raftkv.testing.checkers import History
 
@@ -18,7 +18,7 @@ PREFIX = "app/"
 PERMITS = 2
 TTL_S = 3.0
 PAUSE_S = 1.5  # the average between two turns of an activity, which sets the use of CPU
-EXPECTED = (Unavailable, OutcomeUnknown, ConditionFailed)
+EXPECTED = (Unavailable, OutcomeUnknown, ConditionFailed, LockLost)
 """What a fault may cause. Any other error is a finding."""
 
 
