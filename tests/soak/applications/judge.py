@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftkv import Lease, RaftkvError
+from raftkv import Guard, Lease, RaftkvError
 from raftkv.client.connections import pool
 from raftkv.client.coordination.keepalive import CLIENT_CLOSED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.revocation_duty import RevocationDuty
@@ -26,7 +26,8 @@ LONG_OUTAGE_S = 30
 ERROR_INTERVAL_S = 60
 """The manual lets a worker repeat its error about an outage only "once a minute"."""
 POLL_S = 0.1
-WANTED_ENDS = ("it was revoked", CLIENT_CLOSED_REASON)
+RELEASED_REASON = "it was revoked"
+WANTED_ENDS = (RELEASED_REASON, CLIENT_CLOSED_REASON)
 """The reasons with which a client ends its own lease on purpose."""
 
 
@@ -58,6 +59,7 @@ class Judge:
     def __init__(self, world: ApplicationSimulation) -> None:
         self._world = world
         self._renewers: dict[int, Loop] = {}  # by lease
+        self._leases: dict[int, Lease] = {}
         self._trouble_at = 0.0
         self._trouble = (Rule.RECOVERY, "")
 
@@ -68,6 +70,7 @@ class Judge:
 
         def add_and_note(renewer: LeaseKeepAlive, lease: Lease, duty: RevocationDuty) -> None:
             self._renewers[lease.id] = running()
+            self._leases[lease.id] = lease
             add(renewer, lease, duty)
 
         def end_and_report(lease: Lease, reason: str) -> None:
@@ -110,6 +113,14 @@ class Judge:
 
     def note_expired(self, lease: int) -> None:
         self.note_trouble(Rule.LEFTOVERS, f"nobody has renewed or revoked the lease {lease}")
+
+    def was_lost(self, guard: Guard) -> bool:
+        """Return whether the lease of a lock has expired, or has ended in its client other than by a release.
+
+        No fault deletes a lock's key, so a lock can be lost only with its lease. Call this in the holder's process.
+        """
+        lease = self._world.ledger.lease_of(guard)
+        return lease in self._world.ledger.expired_at or self._leases[lease].why_lost not in ("", RELEASED_REASON)
 
     def _on_record(self, record: logging.LogRecord) -> None:
         loop = running()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,9 +29,9 @@ class _Tenure:
     """How many may hold the resource together with this holder, who is included."""
 
 
-def output_value(guard: Guard, holders_max: int) -> str:
-    """Return the value with which the holder of `guard` writes a key under `OUTPUT`."""
-    return f"{guard.token} {holders_max}"
+def output_value(guards: Sequence[Guard], holders_max: int) -> str:
+    """Return the value with which the holder of `guards` writes a key under `OUTPUT`. The first guard is the key's."""
+    return json.dumps([holders_max, [(each.key.decode(), each.token) for each in guards]])
 
 
 class ApplicationLedger(Ledger):
@@ -48,6 +49,15 @@ class ApplicationLedger(Ledger):
         """Return the keys under `prefix`, by the rest of their names."""
         start = prefix.encode()
         return {key[len(start) :].decode(): item for key, item in self.model.items.items() if key.startswith(start)}
+
+    def lease_of(self, guard: Guard) -> int:
+        """Return the lease under which the lock of `guard` was acquired."""
+        return self.model.past[guard.token][guard.key].lease
+
+    def was_held(self, guard: Guard, revision: int) -> bool:
+        """Return whether the key of `guard` still existed at `revision`."""
+        item = self.model.past[revision].get(guard.key)
+        return item is not None and item.create_revision == guard.token
 
     def renewable_leases(self) -> list[int]:
         """Return the leases that exist, without the timers of delays and of records that are kept for a while."""
@@ -69,11 +79,15 @@ class ApplicationLedger(Ledger):
             assert state in (LockState.IDLE, LockState.LOST), f"safety: {holder.key!r} is gone, but still {state}"
 
     def check_output(self) -> None:
-        """Require that the writes of holders interleave only as far as those holders may share their resource."""
+        """Require that no former holder writes, and that writes interleave only as far as their holders may share."""
         tenures: dict[bytes, dict[int, _Tenure]] = defaultdict(dict)
         for revision, _, key, item in self.model.events:
             if item is not None and key.startswith(OUTPUT.encode()):
-                token, holders_max = map(int, item.value.split())
+                holders_max, pairs = json.loads(item.value)
+                guards = [Guard(holder.encode(), token) for holder, token in pairs]
+                stale = [each.key for each in guards if not self.was_held(each, revision)]
+                assert not stale, f"safety: {key!r} was written at revision {revision} by the former holder {stale}"
+                token = guards[0].token
                 newest = max(tenures[key], default=0)
                 assert holders_max > 1 or token >= newest, f"safety: {key!r} got the token {token} after {newest}"
                 tenures[key].setdefault(token, _Tenure(revision, revision, holders_max)).last = revision

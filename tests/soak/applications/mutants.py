@@ -16,15 +16,20 @@ import pytest
 
 from raftkv import AsyncClient, Branches, LockLost
 from raftkv.client.connections.overflow import Overflow
+from raftkv.client.coordination import guarded_writes, queue_keys
+from raftkv.client.coordination.acquisition import Acquisition
+from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.keepalive import LeaseKeepAlive
+from raftkv.client.coordination.open_blocks import OpenBlock
 from raftkv.client.coordination.watch_stream import WatchStream
-from raftkv.recipes import Semaphore
+from raftkv.common import lock_keys
+from raftkv.recipes import LeaderTask, Semaphore
 from raftkv.recipes.coordination import following, leader_task, queue, queue_line, registry
-from raftkv.recipes.coordination.leader_task import CampaignPolicy
 from raftkv.recipes.coordination.scheduled_task import Shift
 from raftkv.recipes.support import ownership, shared_leases
 from raftkv.recipes.support.ownership import Ownership
 from raftkv.recipes.workflows.saga import saga
+from tests.soak.nested_keys import named_lease_at_any_depth
 
 # Recovery
 
@@ -34,14 +39,34 @@ def waiters_fill_the_connection_to_a_proxy(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Overflow, "_streams_max", lambda self, carrier: math.inf)
 
 
+def _overlook_losses(patch: pytest.MonkeyPatch, *, in_background: bool) -> None:
+    """Make one way of running a `LeaderTask` treat a return of its work after a loss as an ordinary return."""
+    lead = LeaderTask._lead
+
+    async def lead_and_overlook(self: LeaderTask[Any], leadership: Any, results: list[Any], is_cancelled: Any) -> None:
+        try:
+            await lead(self, leadership, results, is_cancelled)
+        finally:
+            if (self._background is not None) == in_background:
+                results[:] = [replace(each, is_after_loss=False) for each in results]
+
+    patch.setattr(LeaderTask, "_lead", lead_and_overlook)
+
+
 def a_background_leader_ends_if_its_work_returns_after_a_loss(patch: pytest.MonkeyPatch) -> None:
     """A background `LeaderTask` ends, instead of campaigning again, if its work returns after a lost leadership."""
-    ends_after = CampaignPolicy.ends_after
-    patch.setattr(
-        CampaignPolicy,
-        "ends_after",
-        lambda self, returned, **state: state["is_background"] or ends_after(self, returned, **state),
-    )
+    _overlook_losses(patch, in_background=True)
+
+
+def run_returns_if_its_work_returns_after_a_loss(patch: pytest.MonkeyPatch) -> None:
+    """`LeaderTask.run` returns, instead of campaigning again, if its work returns after a lost leadership."""
+    _overlook_losses(patch, in_background=False)
+
+
+def a_lock_waits_for_nested_keys(patch: pytest.MonkeyPatch) -> None:
+    """The lock `a` waits for a holder of `a/b`. The SDK never names that holder, so only the wait shows the bug."""
+    patch.setattr(Contender, "_may_be_other_key", lambda self, kvs: False)
+    patch.setattr(Contender, "_holder_text", lambda self: "")
 
 
 def a_watch_that_is_stuck_behind_a_proxy_is_never_reopened(patch: pytest.MonkeyPatch) -> None:
@@ -102,9 +127,40 @@ def consumers_behind_a_dead_one_report_an_empty_queue(patch: pytest.MonkeyPatch)
 
 
 def a_put_forgets_its_guards(patch: pytest.MonkeyPatch) -> None:
-    """`put` drops its guards, so the former holder of a lock can still write."""
+    """`put` drops the guards that it is given, so the former holder of a lock can still write."""
     put = AsyncClient.put
-    patch.setattr(AsyncClient, "put", lambda self, *arguments, guards=(), **options: put(self, *arguments, **options))
+
+    def put_unguarded(self: AsyncClient, *arguments: Any, **options: Any) -> Any:
+        return put(self, *arguments, **(options | {"guards": ()} if "guards" in options else options))
+
+    patch.setattr(AsyncClient, "put", put_unguarded)
+
+
+def blocks_guard_nothing(patch: pytest.MonkeyPatch) -> None:
+    """A write that omits `guards` is not guarded by its block, so the former holder of a lock can still write."""
+    patch.setattr(guarded_writes, "guarding_locks", lambda client: [])
+
+
+def a_lost_block_stops_guarding_its_tasks(patch: pytest.MonkeyPatch) -> None:
+    """Once a block has ended, the tasks that it has started can write, even if it has lost its lock."""
+    end = OpenBlock.end
+
+    def end_everywhere(self: OpenBlock) -> None:
+        self.forget()
+        end(self)
+
+    patch.setattr(OpenBlock, "end", end_everywhere)
+
+
+def a_released_block_still_guards_its_tasks(patch: pytest.MonkeyPatch) -> None:
+    """A block goes on guarding the tasks that it has started after a release, so their writes are rejected."""
+    patch.setattr(Acquisition, "guards_block", True)
+
+
+def nested_keys_contend(patch: pytest.MonkeyPatch) -> None:
+    """The keys of the lock or election `a/b` count as contenders for `a`, in the SDK and in the nodes."""
+    for module in (lock_keys, queue_keys):
+        patch.setattr(module, "named_lease", named_lease_at_any_depth)
 
 
 def a_semaphore_has_one_permit_too_many(patch: pytest.MonkeyPatch) -> None:
@@ -142,16 +198,6 @@ def a_former_owner_of_a_saga_still_writes(patch: pytest.MonkeyPatch) -> None:
 
 
 # Truthful logs
-
-
-def run_returns_in_silence_after_a_loss(patch: pytest.MonkeyPatch) -> None:
-    """`LeaderTask.run` ends without logging an error when its work returns after a lost leadership."""
-    ends_after = CampaignPolicy.ends_after
-    patch.setattr(
-        CampaignPolicy,
-        "ends_after",
-        lambda self, returned, **state: not state["is_background"] or ends_after(self, returned, **state),
-    )
 
 
 def a_saga_worker_logs_no_outage(patch: pytest.MonkeyPatch) -> None:

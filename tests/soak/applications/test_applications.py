@@ -16,18 +16,22 @@ from collections import Counter
 import pytest
 
 from tests.soak.applications import mutants, run
-from tests.soak.applications.recipes import APPLICATIONS
+from tests.soak.applications.recipes import APPLICATIONS, locks, queues, sagas, tasks, views
 from tests.soak.applications.world import ApplicationSimulation
 from tests.soak.services.replay import output_of_another_process
 from tests.support.mutants import find_by_seed
 
 pytestmark = pytest.mark.timeout(600)
 
-GATE_SEEDS = (0, 21, 47, 55, 98)
+GATE_SEEDS = (8, 74, 114, 392)
 FAULTS = (
     *("kill node", "stop node", "freeze node", "isolate node", "lose quorum", "compact", "long outages"),
     *("reset connections", "forget connections", "black hole", "strand calls"),
     *("stalls", "ambushes", "killed processes", "stopped processes"),
+)
+EVENTS = (
+    *("lost leases", "logged errors", "writes that omit their guards"),
+    *("late writes after a release", "late writes refused after a loss"),
 )
 
 
@@ -53,7 +57,7 @@ def test_the_seeds_of_the_gate_run_every_application_and_both_kinds_of_run():
 def test_seeds_pass_and_exercise_every_application_and_fault():
     counts = sum(map(run, range(100, 140)), Counter())
 
-    wanted = (*FAULTS, "lost leases", "logged errors", *(f"work of {each.__name__}" for each in APPLICATIONS))
+    wanted = (*FAULTS, *EVENTS, *(f"work of {each.__name__}" for each in APPLICATIONS))
     never_seen = [name for name in wanted if not counts[name]]
     assert never_seen == []
 
@@ -76,41 +80,52 @@ def test_a_seed_determines_the_run_in_any_process_and_after_any_other_run():
     assert output_of_another_process(script).strip() == str(digests_of(reversed(GATE_SEEDS)))
 
 
-# Each row has a function that patches a bug into raftkv, the first seed that finds the bug, and words from the first
-# line of that seed's failure.
+# Each row has a function that patches a bug into raftkv, an application that can show the bug (or None for any), a seed
+# that finds the bug, and words from the first line of that seed's failure.
 MUTANTS = (
-    (mutants.waiters_fill_the_connection_to_a_proxy, 1, "recovery"),
-    (mutants.a_background_leader_ends_if_its_work_returns_after_a_loss, 5, "recovery"),
-    (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, 10, "recovery"),
-    (mutants.a_worker_forgets_a_saga_that_it_could_not_claim, 412, "recovery"),
-    (mutants.follow_keeps_the_keys_that_were_deleted_before_a_compaction, 38, "do not go with"),
-    (mutants.a_waiting_take_raises_when_its_lease_ends, 4, "a consumer without an item got LockLost"),
-    (mutants.consumers_behind_a_dead_one_report_an_empty_queue, 2, "was free in time"),
-    (mutants.a_put_forgets_its_guards, 23, "safety"),
-    (mutants.a_semaphore_has_one_permit_too_many, 0, "all held"),
-    (mutants.done_writes_the_result_before_it_removes_the_item, 5, "is done, waiting or dead 2 times"),
-    (mutants.a_new_leader_repeats_the_last_scheduled_run, 26, "was started twice"),
-    (mutants.a_former_owner_of_a_saga_still_writes, 19, "has repeated a write"),
-    (mutants.run_returns_in_silence_after_a_loss, 30, "has ended in silence"),
-    (mutants.a_saga_worker_logs_no_outage, 62, "has not reported an outage"),
-    (mutants.a_lost_registration_logs_no_error, 66, "has not reported an outage"),
-    (mutants.an_orderly_exit_is_logged_as_a_loss, 61, "logged the error"),
-    (mutants.the_release_of_a_saga_outlives_its_client, 127, "still has the tasks"),
-    (mutants.close_revokes_no_lease, 0, "no leftovers"),
-    (mutants.nobody_retrieves_the_error_of_a_release, 2, "never retrieved"),
+    (mutants.waiters_fill_the_connection_to_a_proxy, locks.Crowd, 1, "recovery"),
+    (mutants.a_background_leader_ends_if_its_work_returns_after_a_loss, tasks.Leader, 5, "recovery"),
+    (mutants.run_returns_if_its_work_returns_after_a_loss, tasks.Leader, 30, "`run` has returned"),
+    (mutants.a_lock_waits_for_nested_keys, locks.NestedLocks, 5, "recovery"),
+    (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, None, 10, "recovery"),
+    (mutants.a_worker_forgets_a_saga_that_it_could_not_claim, sagas.Orders, 412, "recovery"),
+    (mutants.follow_keeps_the_keys_that_were_deleted_before_a_compaction, views.Follower, 38, "do not go with"),
+    (mutants.a_waiting_take_raises_when_its_lease_ends, queues.Claims, 4, "a consumer without an item got LockLost"),
+    (mutants.consumers_behind_a_dead_one_report_an_empty_queue, queues.Consumers, 2, "was free in time"),
+    (mutants.a_put_forgets_its_guards, None, 23, "by the former holder"),
+    (mutants.blocks_guard_nothing, None, 3, "safety"),
+    (mutants.a_lost_block_stops_guarding_its_tasks, None, 1, "has written after its block lost the lock"),
+    (mutants.a_released_block_still_guards_its_tasks, None, 0, "has never lost its lock"),
+    (mutants.nested_keys_contend, locks.Nested, 0, "names a nested holder"),
+    (mutants.a_semaphore_has_one_permit_too_many, locks.Permits, 0, "all held"),
+    (mutants.done_writes_the_result_before_it_removes_the_item, queues.Claims, 5, "is done, waiting or dead 2 times"),
+    (mutants.a_new_leader_repeats_the_last_scheduled_run, tasks.Schedule, 26, "was started twice"),
+    (mutants.a_former_owner_of_a_saga_still_writes, sagas.Orders, 19, "has repeated a write"),
+    (mutants.a_saga_worker_logs_no_outage, sagas.Orders, 62, "has not reported an outage"),
+    (mutants.a_lost_registration_logs_no_error, views.Services, 66, "has not reported an outage"),
+    (mutants.an_orderly_exit_is_logged_as_a_loss, tasks.Leader, 61, "logged the error"),
+    (mutants.the_release_of_a_saga_outlives_its_client, sagas.Orders, 127, "still has the tasks"),
+    (mutants.close_revokes_no_lease, None, 0, "no leftovers"),
+    (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 2, "never retrieved"),
 )
 
 
 @pytest.mark.full
 # A change to raftkv can turn the known seed into another run, and the search for a new seed is slow.
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(("mutant", "seed", "words"), MUTANTS, ids=lambda each: getattr(each, "__name__", ""))
-def test_a_seed_finds_the_mutant(mutant, seed, words):
+@pytest.mark.parametrize(("mutant", "application", "seed", "words"), MUTANTS, ids=[row[0].__name__ for row in MUTANTS])
+def test_a_seed_finds_the_mutant(mutant, application, seed, words):
     """A run with the mutant fails for the expected reason.
 
     `find_by_seed` applies the mutant and plays `seed`. If that passes, it tries the seeds from 0 on, and fails the test
-    if they all pass.
+    if they all pass. Otherwise a warning names the seed to record in `MUTANTS`.
     """
-    _, failure = find_by_seed(mutant, run, seed, seeds_max=1000)
+
+    def play_if_it_has_the_application(seed):
+        world = ApplicationSimulation(seed)
+        if application is None or any(isinstance(each, application) for each in world.applications):
+            world.play()
+
+    _, failure = find_by_seed(mutant, play_if_it_has_the_application, seed, seeds_max=2000)
 
     assert words in str(failure).splitlines()[0]

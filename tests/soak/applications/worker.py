@@ -7,10 +7,10 @@ import asyncio
 import contextlib
 import enum
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raftkv import AsyncClient, Closed, Guard, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv import AsyncClient, Closed, Guard, LockLost, OutcomeUnknown, RaftkvError, Unavailable
 from tests.soak.applications.judge import Phase, Rule
 from tests.soak.applications.ledger import OUTPUT, output_value
 from tests.soak.services.ledger import Holder
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 Errors = tuple[type[RaftkvError], ...]
 Step = Callable[[], Awaitable[object]]
 OUTAGE: Errors = (Unavailable, OutcomeUnknown)
+LEFT_TASK_SHARE = 0.4
+"""The share of blocks that leave a task behind, in a worker that omits `guards`."""
 
 
 class Mistake(Exception):
@@ -41,6 +43,8 @@ class Application(abc.ABC):
     """The program that several workers run under one name, and the checks of its results."""
 
     workers_per_process = 1
+    has_guarding_blocks = True
+    """Whether the recipe's block guards the writes that omit `guards`."""
     errors: Errors = ()
     """The errors with which the manual lets a fault end `run`. Any other error fails the seed."""
 
@@ -87,6 +91,7 @@ class Worker:
         self.world = application.world
         self.habit = self.world.random.choice((*Habit, Habit.RETURNS))
         self.prefers_blocks = self.world.random.random() < 0.5  # `async with task` over `task.run()`
+        self.omits_guards = self.world.random.random() < 0.5 and application.has_guarding_blocks
         self.is_stopping = False
         self.worked_at = -math.inf
         self.raised_at = -math.inf
@@ -169,9 +174,55 @@ class Worker:
         if lock.held:
             self.application.ledger.holders.append(Holder(b"", lock))
 
-    async def write(self, resource: str, guard: Guard, holders_max: int = 1) -> None:
-        """Make a guarded write to a resource that up to `holders_max` workers may hold at once."""
-        await self.client.put(OUTPUT + resource, output_value(guard, holders_max), guards=[guard])
+    async def write(self, resource: str, guards: Sequence[Guard], holders_max: int = 1) -> None:
+        """Make a guarded write to a resource that up to `holders_max` workers may hold at once.
+
+        `guards` are those of all open blocks, with the resource's own first.
+        """
+        options = {} if self.omits_guards else {"guards": guards}
+        with self._refused_only_after_a_loss(guards):
+            await self.client.put(OUTPUT + resource, output_value(guards, holders_max), **options)
+        self.world.counts["writes that omit their guards"] += self.omits_guards
+
+    @contextlib.contextmanager
+    def _refused_only_after_a_loss(self, guards: Sequence[Guard]) -> Iterator[None]:
+        """Fail the run if the block raises `LockLost` although none of the locks was lost."""
+        try:
+            yield
+        except LockLost as error:
+            was_lost = any(self.world.judge.was_lost(each) for each in guards)
+            self.application.require(was_lost, f"{self.name} has never lost its lock, but a write raised {error!r}")
+            raise
+
+    @contextlib.contextmanager
+    def leaving_a_task(self, *locks: Any) -> Iterator[None]:
+        """Sometimes start a task at the end of the block, which writes while or after the blocks of `locks` end."""
+        losses = [(each.guard(), each.lost) for each in locks]
+        try:
+            yield
+        finally:
+            if self.omits_guards and not self.process.loop.is_dead and self.world.random.random() < LEFT_TASK_SHARE:
+                self.process.side_tasks.append(self.process.loop.spawn(self._write_late(losses)))
+
+    async def _write_late(self, losses: list[tuple[Guard, asyncio.Event]]) -> None:
+        """Write without `guards`. That must succeed after a release, and must fail after a loss."""
+        world = self.world
+        # Without a pause, the write races with the release.
+        if world.random.random() < 0.6:
+            await asyncio.sleep(world.duration(0.0001, 0.5))
+        try:
+            with self._refused_only_after_a_loss([guard for guard, _ in losses]):
+                revision = (await self.client.put(f"late/{self.application.name}", "")).revision
+        except LockLost:
+            world.counts["late writes refused after a loss"] += 1
+        except (Closed, *OUTAGE) as error:
+            if not self.is_stopping:
+                world.judge.note_trouble(Rule.RECOVERY, f"a task of {self.name} raised {error!r}")
+        else:
+            ended = [lost for guard, lost in losses if not world.ledger.was_held(guard, revision)]
+            is_stale = any(lost.is_set() for lost in ended)
+            self.application.require(not is_stale, f"a task of {self.name} has written after its block lost the lock")
+            world.counts["late writes after a release"] += bool(ended)
 
     @contextlib.asynccontextmanager
     async def by_habit(self, last_write: Step | None = None) -> AsyncIterator[None]:
@@ -188,11 +239,13 @@ class Worker:
             if self.habit is not Habit.RETURNS:
                 raise
 
-    async def use(self, resource: str, guard: Guard, holders_max: int = 1, longest_s: float = math.inf) -> None:
+    async def use(
+        self, resource: str, guards: Sequence[Guard], holders_max: int = 1, longest_s: float = math.inf
+    ) -> None:
         """Work on a resource once, between two guarded writes."""
 
         async def write() -> None:
-            await self.write(resource, guard, holders_max)
+            await self.write(resource, guards, holders_max)
 
         async with self.by_habit(write):
             await write()

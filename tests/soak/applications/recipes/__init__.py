@@ -4,6 +4,7 @@ from tests.soak.applications.recipes import caches, locks, queues, sagas, tasks,
 
 APPLICATIONS = (
     *(locks.Locks, locks.Crowd, locks.Permits, locks.ReadersAndWriters, locks.Candidates),
+    *(locks.NestedLocks, locks.NestedCandidates),
     *(tasks.Leader, tasks.Schedule, tasks.Shards),
     *(queues.Claims, queues.Removals, sagas.Orders),
     *(views.Services, views.Settings, views.Watcher, views.Follower),

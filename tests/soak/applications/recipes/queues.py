@@ -90,7 +90,8 @@ class Claims(Consumers):
             except QueueEmpty:
                 return
             text = claim.item.text
-            await worker.use(f"{self.name}/{text}", claim.guard())
+            with worker.leaving_a_task(claim):
+                await worker.use(f"{self.name}/{text}", [claim.guard()])
             await claim.done(Put(f"results/{self.name}/{text}", ""))
             worker.note_work()
 

@@ -18,36 +18,30 @@ if TYPE_CHECKING:
 
 class Task(Application):
     async def run_task(self, worker: Worker, task: Any) -> None:
-        """Run the task in the background or with `run`, whichever this worker always does."""
+        """Run the task in the background or with `run`, whichever this worker always does. Only a stop may end it."""
         if worker.prefers_blocks:
             async with task:
                 await asyncio.Event().wait()
         await task.run()
+        self.world.judge.require(worker.is_stopping, Rule.RECOVERY, f"`run` has returned in {worker.name}")
 
     async def work_until_lost(self, worker: Worker, lock: Lock, part: str = "its work") -> None:
         """Make guarded writes for as long as `lock` is held."""
         worker.observe(lock)
-        write = partial(worker.write, f"{self.name}/{part}", lock.guard())
-        async with worker.by_habit(write):
-            while lock.held:
-                await write()
-                worker.note_work(part)
-                await worker.labour(longest_s=self.ttl)
+        write = partial(worker.write, f"{self.name}/{part}", [lock.guard()])
+        with worker.leaving_a_task(lock):
+            async with worker.by_habit(write):
+                while lock.held:
+                    await write()
+                    worker.note_work(part)
+                    await worker.labour(longest_s=self.ttl)
 
 
 class Leader(Task):
     async def run(self, worker: Worker) -> None:
-        returned_at = math.inf
-
-        async def work(leadership: Lock) -> None:
-            nonlocal returned_at
-            await self.work_until_lost(worker, leadership)
-            returned_at = self.world.now
-
+        # The work returns only after a loss or a stop. After a loss, the task must campaign again.
+        work = partial(self.work_until_lost, worker)
         await self.run_task(worker, LeaderTask(worker.client, self.name, work, value=worker.owner, ttl=self.ttl))
-        # `run` "ends when the function returns, and logs an error if the leadership had been lost by then".
-        has_said_why = worker.logged_error_at >= returned_at
-        self.world.judge.require(has_said_why or worker.is_stopping, Rule.LOGS, f"{worker.name} has ended in silence")
 
 
 class Shards(Task):
@@ -63,7 +57,6 @@ class Shards(Task):
 
         task = ShardedTask(worker.client, self.name, self.count, work, owner=worker.owner, ttl=self.ttl)
         await self.run_task(worker, task)
-        self.require(worker.is_stopping, "`run` has returned")
 
 
 class Schedule(Task):
@@ -80,7 +73,6 @@ class Schedule(Task):
         work = partial(self._report, worker)
         options = {"every": self._every, "at_least_once": self._at_least_once, "ttl": self.ttl}
         await self.run_task(worker, ScheduledTask(worker.client, self.name, work, owner=worker.owner, **options))
-        self.require(worker.is_stopping, "`run` has returned")
 
     async def _report(self, worker: Worker, run: ScheduledRun) -> None:
         time = run.time.timestamp()
@@ -90,7 +82,7 @@ class Schedule(Task):
         is_on_time = self.world.wall_clock() < time + self._every / 2
         if is_healthy:
             self._owed = time if self._at_least_once and is_on_time else time + self._every
-        await worker.use(self.name, run.guard, longest_s=self._every / 4 if is_healthy else math.inf)
+        await worker.use(self.name, [run.guard], longest_s=self._every / 4 if is_healthy else math.inf)
         if is_healthy:
             self._owed = time + self._every
         worker.note_work()
