@@ -6,6 +6,7 @@ faults end, and the crew must recover. A seed determines the crews and the fault
 
 Recovery        Within a bounded time, every program works again, and no lease runs out for three TTLs.
 Safety          Guarded writes, queue results, scheduled runs, saga steps and watches keep the manual's guarantees.
+                That includes the writes that omit `guards`, and locks and elections with nested names.
 Truthful logs   In a long outage, each program raises or logs an error. Without faults, none does.
 No leftovers    No thread or task dies unnoticed. A stopped worker exits, and leaves no thread, task or lease.
 

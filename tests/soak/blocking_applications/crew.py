@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 import os
 import signal
@@ -52,6 +53,8 @@ class Post:
     route: str
     endpoints: Sequence[str]
     relays: Sequence[Proxy]
+    guards: str
+    """Whether the `guards` of the worker's writes are "omitted" or "explicit"."""
     pid: int = 0
 
 
@@ -71,11 +74,11 @@ class Crew:
     async def running(self, workers: Sequence[Sequence[str]], balancer: str | None, rng: Random) -> AsyncIterator[None]:
         nodes = self._site.cluster.endpoints
         async with contextlib.AsyncExitStack() as stack:
-            for programs in workers:
+            for programs, guards in zip(workers, itertools.cycle(("omitted", "explicit"))):
                 route = rng.choice(["direct", "relayed", "relayed", *["HAProxy"] * bool(balancer)])
                 targets = {"direct": [], "relayed": nodes, "HAProxy": [balancer]}[route]
                 relays = await stack.enter_async_context(Proxy.in_front_of(targets)) if targets else []
-                self.posts.append(Post(programs, route, [relay.address for relay in relays] or nodes, relays))
+                self.posts.append(Post(programs, route, [relay.address for relay in relays] or nodes, relays, guards))
             stack.callback(self._kill_all)
             for post in self.posts:
                 self.start(post)
@@ -86,13 +89,13 @@ class Crew:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
         environment["RAFTKV_ENDPOINTS"] = ",".join(f"https://{address}" for address in post.endpoints)
         environment |= {"RAFTKV_CACERT": str(files.ca), "RAFTKV_CERT": str(files.cert), "RAFTKV_KEY": str(files.key)}
-        command = [sys.executable, "-m", worker.__name__, *self._arguments, *post.programs]
+        command = [sys.executable, "-m", worker.__name__, *self._arguments, post.guards, *post.programs]
         with (self._folder / "output.txt").open("a") as output:
             process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=output, stderr=output)
         post.pid = process.pid
         self._processes[process.pid] = process
         self._covered[f"workers ({post.route})"] += 1
-        self.note(f"started {post.pid} ({post.route}) with {post.programs}")
+        self.note(f"started {post.pid} ({post.route}, {post.guards} guards) with {post.programs}")
 
     def _kill_all(self) -> None:
         for process in self._processes.values():

@@ -11,11 +11,17 @@ from collections.abc import Callable
 from typing import Any
 
 import raftkv
+from raftkv.client.coordination import guarded_writes, queue_keys
+from raftkv.client.coordination.acquisition import Acquisition
+from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.keepalive import LeaseKeepAlive
+from raftkv.client.coordination.open_blocks import OpenBlock
+from raftkv.common import lock_keys
 from raftkv.recipes import blocking as recipes
 from raftkv.recipes.blocking.worker_pool import WorkerPool
 from raftkv.recipes.coordination.leader_task import CampaignPolicy
 from raftkv.recipes.support.failures import OutageLog
+from tests.soak.nested_keys import named_lease_at_any_depth
 
 MUTANTS: dict[str, Callable[[], None]] = {}
 
@@ -56,9 +62,49 @@ def no_campaign_after_a_loss() -> None:
 
 @mutant
 def put_drops_its_guards() -> None:
-    """`put` drops its guards, so the former holder of a lock can still write."""
+    """`put` drops the guards that it is given, so the former holder of a lock can still write."""
     put = raftkv.Client.put
-    raftkv.Client.put = lambda *arguments, guards=(), **options: put(*arguments, **options)
+
+    def put_unguarded(*arguments: Any, **options: Any) -> raftkv.PutResult:
+        return put(*arguments, **(options | {"guards": ()} if "guards" in options else options))
+
+    raftkv.Client.put = put_unguarded
+
+
+@mutant
+def blocks_guard_nothing() -> None:
+    """A write that omits `guards` is not guarded by its block, so the former holder of a lock can still write."""
+    guarded_writes.guarding_locks = lambda _: []
+
+
+@mutant
+def lost_blocks_stop_guarding() -> None:
+    """Once a block has ended, the threads that have its context can write, even if it has lost its lock."""
+    end = OpenBlock.end
+
+    def end_everywhere(block: OpenBlock) -> None:
+        block.forget()
+        end(block)
+
+    OpenBlock.end = end_everywhere
+
+
+@mutant
+def released_blocks_still_guard() -> None:
+    """A block goes on guarding the threads that have its context after a release, so their writes are rejected."""
+    Acquisition.guards_block = True
+
+
+@mutant
+def nested_keys_contend() -> None:
+    """The SDK counts the keys of the lock or election `a/b` as contenders for `a`."""
+    lock_keys.named_lease = queue_keys.named_lease = named_lease_at_any_depth
+
+
+@mutant
+def locks_wait_for_nested_keys() -> None:
+    """The lock `a` waits for a holder of `a/b`. The SDK never names that holder, so only the wait shows the bug."""
+    Contender._may_be_other_key = lambda *_: False
 
 
 @mutant

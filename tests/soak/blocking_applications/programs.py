@@ -6,15 +6,18 @@ needs input, `Observer.feed` must provide it.
 
 from __future__ import annotations
 
+import contextvars
 import json
 import os
 import random
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import raftkv
@@ -24,6 +27,9 @@ from tests.soak.blocking_applications.journal import Journal, Kind
 TTL_S = 3
 PAUSE_S = 0.5
 SHARDS = 4
+SEGMENTS = ("b", "7cad", "order/12")
+"""What nested names add to a name. The keys sort among those of any contender, among the SDK's, and after both."""
+NESTED_OWNER = "a nested holder"
 MISUSE = (raftkv.ConfigError, raftkv.InvalidRequest, raftkv.Closed)
 """The errors that blame the program, so that no fault may cause them."""
 
@@ -72,6 +78,8 @@ class App:
     stopping: threading.Event
     threads: list[threading.Thread]
     """They must end once the client is closed."""
+    omits_guards: bool
+    """Whether the program relies on its blocks to guard its writes."""
 
     @property
     def name(self) -> str:
@@ -104,11 +112,66 @@ class App:
         self.threads.append(thread)
         return thread
 
-    def write(self, guard: raftkv.Guard, part: object = "", share: float = 1) -> None:
+    def put_guarded(self, guard: raftkv.Guard, part: object = "", share: float = 1) -> None:
         """Make a guarded write. `share` is the fraction of the resource that the holder has to itself."""
         value = json.dumps([guard.key.decode(), guard.token, share])
-        self.client.put(f"{self.prefix}guarded/{self.program}/{part}", value, guards=[guard])
+        options = {} if self.omits_guards else {"guards": [guard]}
+        self.client.put(f"{self.prefix}guarded/{self.program}/{part}", value, **options)
+
+    def write(self, guard: raftkv.Guard, part: object = "", share: float = 1) -> None:
+        """Make a guarded write, and count it as work."""
+        self.put_guarded(guard, part, share)
         self.note(Kind.WORKED, part)
+
+    def write_last(self, lock: Any, guard: raftkv.Guard, part: object = "") -> None:
+        """Write in a task that was told to end. That must succeed after a stop, and must fail after a loss."""
+        try:
+            self.put_guarded(guard, part)
+        except raftkv.LockLost as error:
+            if lock.is_really_held:
+                self.note(Kind.WRONG, f"the task was only stopped, but a write raised {error!r}")
+
+    @contextmanager
+    def holding(self, lock: Any) -> Iterator[Any]:
+        """Enter the block of `lock`, which must be the only open block, and check when the lock refuses a write.
+
+        If the program omits its guards, the block leaves a thread behind that writes once more.
+        """
+        was_never_lost = Future[bool]()
+        held_until = 0.0
+        try:
+            with lock as held:
+                try:
+                    yield held
+                except raftkv.LockLost as error:
+                    self._check_refusal(error, was_never_lost=held.held)
+                    raise
+                finally:
+                    held_until = time.monotonic() + held.remaining()
+                    if self.omits_guards:
+                        write = partial(self._write_late, was_never_lost, is_lost=not held.held)
+                        # The thread gets the block's context, as that of `asyncio.to_thread` does.
+                        self.start_thread(partial(contextvars.copy_context().run, write))
+        finally:
+            was_never_lost.set_result(time.monotonic() < held_until)
+
+    def _write_late(self, was_never_lost: Future[bool], *, is_lost: bool) -> None:
+        """Write while or after a block ends. That must succeed after a release, and must fail after a loss."""
+        # Without a pause, the write races with the release.
+        time.sleep(random.choice((0, 0, 0.002, PAUSE_S)))
+        with suppress(raftkv.Unavailable, raftkv.OutcomeUnknown, raftkv.Closed):
+            try:
+                self.client.put(f"{self.prefix}late/{self.program}", "")
+            except raftkv.LockLost as error:
+                self._check_refusal(error, was_never_lost=was_never_lost.result())
+            else:
+                if is_lost:
+                    self.note(Kind.WRONG, "a thread has written after its block lost the lock")
+
+    def _check_refusal(self, error: raftkv.LockLost, *, was_never_lost: bool) -> None:
+        # Closing the client ends its locks. Otherwise, no fault takes a lock away before its lease has run out.
+        if was_never_lost and not self.stopping.is_set():
+            self.note(Kind.WRONG, f"the lock was never lost, but a write raised {error!r}")
 
     def labour(self, guard: raftkv.Guard, share: float = 1) -> None:
         """Write for a while without checking the hold. Some turns outlast the TTL, so that they need renewals."""
@@ -132,7 +195,7 @@ class App:
 
 def _hold_in_turns(app: App, make_lock: Callable[[], Any], share: float = 1) -> None:
     def step() -> None:
-        with make_lock() as held:
+        with app.holding(make_lock()) as held:
             app.labour(held.guard(), share)
         app.stopping.wait(PAUSE_S)
 
@@ -146,6 +209,8 @@ def lock(app: App) -> None:
 
 @program()
 def semaphore(app: App) -> None:
+    # The block of a permit guards no writes.
+    app.omits_guards = False
     for _ in range(2):
         _hold_in_turns(app, recipes.Semaphore(app.client, app.name, 2, ttl=TTL_S).permit, share=1 / 2)
 
@@ -157,13 +222,54 @@ def read_write(app: App) -> None:
     _hold_in_turns(app, catalog.write)
 
 
+def _hold_below_and_above(
+    app: App, make_lock: Callable[[str, str], Any], read_holder: Callable[[], raftkv.KeyValue | None]
+) -> None:
+    """Hold a nested name, such as `a/b`, while waiting for the outer name `a` and working under both.
+
+    If the outer name waited for a nested one, the program would wait for itself, and would never work.
+
+    Args:
+        make_lock: gets a name and an owner.
+        read_holder: returns the holder of the outer name.
+    """
+
+    def step() -> None:
+        with make_lock(f"{app.name}/{random.choice(SEGMENTS)}", NESTED_OWNER):
+            if (holder := read_holder()) and holder.text == NESTED_OWNER:
+                app.note(Kind.WRONG, f"the SDK names {NESTED_OWNER}: {holder}")
+            with make_lock(app.name, f"worker {os.getpid()}") as held:
+                app.labour(held.guard())
+        app.stopping.wait(PAUSE_S)
+
+    app.repeat(step)
+
+
+@program()
+def nested_locks(app: App) -> None:
+    def make_lock(name: str, owner: str) -> raftkv.BlockingLock:
+        return app.client.lock(name, ttl=TTL_S, owner=owner)
+
+    _hold_below_and_above(app, make_lock, lambda: make_lock(app.name, "").holder())
+
+
+@program()
+def nested_elections(app: App) -> None:
+    def campaign(name: str, owner: str) -> raftkv.BlockingLeadership:
+        return app.client.election(name, ttl=TTL_S).campaign(owner)
+
+    _hold_below_and_above(app, campaign, app.client.election(app.name).leader)
+
+
 @program(turns=Turns.ELECTED)
 def leader(app: App) -> None:
     def lead(leadership: raftkv.BlockingLeadership) -> None:
+        guard = leadership.guard()
         while not leadership.lost.wait(PAUSE_S):
-            app.write(leadership.guard())
+            app.write(guard)
         # After a loss, the function may either raise or return.
         if random.random() < 0.5:
+            app.write_last(leadership, guard)
             leadership.check()
 
     task = app.stack.enter_context(recipes.LeaderTask(app.client, app.name, lead, ttl=TTL_S))
@@ -184,8 +290,10 @@ def schedule(app: App) -> None:
 @program(parts=tuple(str(shard) for shard in range(SHARDS)))
 def shards(app: App) -> None:
     def poll(shard: int, lock: raftkv.BlockingLock) -> None:
+        guard = lock.guard()
         while not lock.lost.wait(1):
-            app.write(lock.guard(), shard)
+            app.write(guard, shard)
+        app.write_last(lock, guard, shard)
 
     app.stack.enter_context(recipes.ShardedTask(app.client, app.name, SHARDS, poll, ttl=TTL_S))
 
@@ -194,7 +302,9 @@ def shards(app: App) -> None:
 def queue(app: App) -> None:
     def step() -> None:
         with recipes.Queue(app.client, app.name).take(ttl=TTL_S) as job:
+            guard = job.guard()
             app.stopping.wait(random.choices([0.1, 1.2 * TTL_S], [14, 1])[0])
+            app.put_guarded(guard, job.item.text)
             job.done(app.once(job.item.text))
         app.note(Kind.WORKED)
 

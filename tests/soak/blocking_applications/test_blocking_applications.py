@@ -39,7 +39,10 @@ def temporary_evidence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def play_one_crew(workers: list[list[str]], its_rounds: list[Round], mutant: str = "") -> dict[str, int]:
-    """Play the rounds with the seed 1. `workers` lists the programs of each worker, and each plants `mutant`."""
+    """Play the rounds with the seed 1. `workers` lists the programs of each worker, and each plants `mutant`.
+
+    The first worker, and every second one after it, omits the `guards` of its writes.
+    """
     try:
         return play(1, lambda soak: soak.play(workers, its_rounds), mutant=mutant)
     except Undecided as doubt:
@@ -61,6 +64,11 @@ MUTANT_CASES = [
     ("renewals_end_after_a_loss", [["queue"]] * 3, [Shift.outage], "Recovery: the trouble does not end"),
     ("no_campaign_after_a_loss", [["apscheduler"]] * 2, MANY_FAULTS, "Recovery: .*apscheduler"),
     ("put_drops_its_guards", [["lock", "semaphore"]] * 3, MANY_FAULTS, "Safety: .* by the former holder"),
+    ("blocks_guard_nothing", [["leader", "schedule", "shards"]] * 3, MANY_FAULTS, "Safety: .* by the former holder"),
+    ("lost_blocks_stop_guarding", [["lock", "read_write"]] * 3, MANY_FAULTS, "Safety: .* after its block lost"),
+    ("released_blocks_still_guard", [["lock", "read_write"]], [Shift.faults], "Safety: .* was never lost"),
+    ("nested_keys_contend", [["nested_locks", "nested_elections"]], [], "Safety: .* names a nested holder"),
+    ("locks_wait_for_nested_keys", [["nested_locks"]], [], "Recovery: nested_locks does not work"),
     ("claims_are_not_stored", [["beat"]], [], "Safety: beat has begun the run 0 twice"),
     ("outages_are_not_logged", [["saga"]], [Shift.outage], "Truthful logs: saga has reported no error"),
     ("elections_are_logged_as_errors", [["leader"]], [], "Truthful logs: without a fault"),

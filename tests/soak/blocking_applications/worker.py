@@ -1,7 +1,7 @@
-"""A worker's process: `python -m tests.soak.blocking_applications.worker JOURNAL PREFIX MUTANT PROGRAM...`.
+"""A worker's process: `python -m tests.soak.blocking_applications.worker JOURNAL PREFIX MUTANT GUARDS PROGRAM...`.
 
 It runs its programs until SIGTERM, closes its client, and reports what is left. It finds the cluster through the
-`RAFTKV_` variables.
+`RAFTKV_` variables. If GUARDS is `omitted`, its programs rely on their blocks to guard their writes.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def report_leftovers(journal: Journal, loop: asyncio.AbstractEventLoop) -> None:
 
 
 def main() -> None:
-    path, prefix, mutant, *programs = sys.argv[1:]
+    path, prefix, mutant, guards, *programs = sys.argv[1:]
     journal = Journal(Path(path))
 
     def on_uncaught(arguments: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> None:
@@ -100,7 +100,7 @@ def main() -> None:
     with raftkv.Client() as client, ExitStack() as stack:
         loop = client.loop_thread.loop
         for name in programs:
-            PROGRAMS[name].start(App(client, prefix, name, journal, stack, stopping, threads))
+            PROGRAMS[name].start(App(client, prefix, name, journal, stack, stopping, threads, guards == "omitted"))
         journal.add(Kind.STARTED)
         # The signal's handler could deadlock if it interrupted a `wait` for the same event.
         while not stopping.is_set():
