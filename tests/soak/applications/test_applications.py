@@ -10,6 +10,7 @@ A run raises `SeedFailed` if it breaks one of four rules: "recovery" (all worker
 task or lease outlives its client).
 """
 
+import gc
 import hashlib
 from collections import Counter
 
@@ -113,6 +114,8 @@ MUTANTS = (
 @pytest.mark.full
 # A change to raftkv can turn the known seed into another run, and the search for a new seed is slow.
 @pytest.mark.timeout(3600)
+# A seed that fails abandons the SDK's tasks.
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize(("mutant", "application", "seed", "words"), MUTANTS, ids=[row[0].__name__ for row in MUTANTS])
 def test_a_seed_finds_the_mutant(mutant, application, seed, words):
     """A run with the mutant fails for the expected reason.
@@ -129,3 +132,6 @@ def test_a_seed_finds_the_mutant(mutant, application, seed, words):
     _, failure = find_by_seed(mutant, play_if_it_has_the_application, seed, seeds_max=2000)
 
     assert words in str(failure).splitlines()[0]
+    # Free the abandoned tasks now, or they would warn during a later test.
+    del failure
+    gc.collect()
