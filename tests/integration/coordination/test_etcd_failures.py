@@ -156,7 +156,7 @@ async def test_what_a_guard_refuses_changes_nothing(client: AsyncClient) -> None
         client.put("guarded", "2", guards=[guard]),
         client.put("guarded", "2", if_absent=True, guards=[guard]),
         client.delete("guarded", guards=[guard]),
-        client.delete("", prefix=True, guards=[guard]),
+        client.delete("guarded", prefix=True, guards=[guard]),
         client.txn(guards=[guard]).then(Put("guarded", "2")).otherwise(Put("guarded", "3")).commit(),
         client.put("guarded", "2", guards=[Guard(b"no such key", 1)]),
     ):
