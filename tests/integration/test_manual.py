@@ -70,11 +70,11 @@ def test_programs_run_twice(page, raftkv_cluster_factory, tmp_path):
         run([sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests], tmp_path)
 
 
-# app_0, app_1 and app_2 are the page's applications for FastAPI, Flask and Celery. The first must log invalid settings
-# and keep its default, follow valid ones, and delete old keys. The second counts its requests, and the third has a task
-# that writes a report.
+# app_0 to app_3 are the page's two applications for FastAPI, and those for Flask and Celery. The first must log invalid
+# settings and keep its default, follow valid ones, and delete old keys. The third counts its requests, and the other
+# two write a report.
 USE_THE_APPLICATIONS = """
-import asyncio, logging.handlers, app_0, app_1, app_2
+import asyncio, logging.handlers, app_0, app_1, app_2, app_3
 
 logging.root.addHandler(errors := logging.handlers.BufferingHandler(100))
 
@@ -90,11 +90,15 @@ async def use_fastapi():
                 await asyncio.sleep(0.01)
 
 asyncio.run(use_fastapi())
-web = app_1.app.test_client()
+app_1.store.delete("reports/latest")
+for lock in app_1.report_lock():
+    app_1.write_report(lock)
+assert app_1.store.get("reports/latest").text == "done"
+web = app_2.app.test_client()
 assert int(web.get("/").text) + 1 == int(web.get("/").text)
-app_2.store.delete("reports/latest")
-app_2.report.apply().get()
-assert app_2.store.get("reports/latest").text == "done"
+app_3.store.delete("reports/latest")
+app_3.report.apply().get()
+assert app_3.store.get("reports/latest").text == "done"
 """
 
 
@@ -104,7 +108,7 @@ def test_the_applications_for_frameworks_do_their_work(raftkv_cluster, tmp_path)
 
 
 def test_the_permanent_blocking_job_leads_again_after_a_loss(raftkv_fresh_cluster):
-    """The page's `send_reports` must raise when its leadership is lost, or the task would not lead a second time."""
+    """The page's `send_reports` must end when its leadership is lost, or the task would not lead a second time."""
     (program,) = (text for text in programs(ROOT / "docs/build/elections.md") if "def send_reports" in text)
     names = {}
     exec(program, names)
