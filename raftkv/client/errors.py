@@ -171,9 +171,11 @@ class LockLost(RaftkvError):
 
     Attributes:
         key: the lock's key, or b"" if it is unknown.
+        current: always None, so that one handler can read it from both this error and `ConditionFailed`.
     """
 
     key: bytes = b""
+    current: KeyValue | None = None
 
 
 class NotLeading(LockLost):
