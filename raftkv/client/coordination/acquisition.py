@@ -414,11 +414,14 @@ class Acquisition(abc.ABC):
         grace.begin_follow_up(call := object())
         try:
             await self.block_writes.pause()
-            return timeout if self.block_writes.is_idle else await self._wait_for_block_writes(timeout)
+            return await self._wait_for_block_writes(timeout)
         finally:
             grace.end(call)
 
     async def _wait_for_block_writes(self, timeout: TimeoutArg) -> TimeoutArg:
+        """Wait for the block's writes in flight, and return the rest of `timeout`. Do not yield if there are none."""
+        if self.block_writes.is_idle:
+            return timeout
         budget = TimeoutBudget(timeout_from(timeout, self.context.timeout))
         try:
             async with asyncio.timeout(budget.total_s):

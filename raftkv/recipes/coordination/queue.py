@@ -379,15 +379,13 @@ class _ClaimAcquisition(RecipeAcquisition):
 
     async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
         try:
-            timeout = await self.settle_block_writes(timeout)
+            timeout = await self._wait_for_block_writes(timeout)
             # Ignore a failure to end the claim, because revoking the lease below frees the item too.
             with no_deadline(), requests_as(Role.FOLLOW_UP), contextlib.suppress(RaftkvError):
                 await self.end_claim(self, has_failed, timeout)
         except BaseException:
             self._abandon_after_block_writes()
             raise
-        finally:
-            self.block_writes.resume()
         await self.lease.revoke(timeout=timeout)
 
 

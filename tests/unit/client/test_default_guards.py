@@ -440,6 +440,18 @@ async def test_closing_the_client_lets_the_release_follow_the_writes_in_flight(c
     assert written.revision
 
 
+async def test_a_cancelled_claim_without_writes_in_flight_is_released_in_the_next_turn_of_the_loop(client):
+    """A later release could be overtaken by the consumer's next `take`, which would then skip the item."""
+    with contextlib.suppress(asyncio.CancelledError):
+        async with Queue(client, "x").take():
+            calls = client.stats().calls
+            raise asyncio.CancelledError
+
+    await asyncio.sleep(0)
+
+    assert client.stats().calls == calls + 1
+
+
 async def test_a_call_of_several_requests_may_outlast_its_block(client):
     """The update reads inside the block, and writes after the release."""
     async with client.lock("x"):

@@ -454,6 +454,7 @@ async def run_leader_task(kind: str, client: ScriptedElectionClient) -> object:
             mock.patch("raftkv.recipes.blocking.tasks.guard_work_by"),
         ):
             wrapper.return_value._lock = FakeCampaign(None, None)
+            wrapper.return_value.was_notified = False
             return await asyncio.to_thread(task.run)
 
     async def work(leadership: object) -> str:
