@@ -42,18 +42,18 @@ class Holds:
 
     def __init__(self, _: Pool) -> None:
         self._by_key: dict[bytes, Hold] = {}
-        self._by_lease: dict[int, Hold] = {}
+        self.by_lease: dict[int, Hold] = {}
 
     def add(self, hold: Hold) -> None:
         """Track a held lock until `remove`."""
-        self._by_key[hold.key] = self._by_lease[hold.lease_id] = hold
+        self._by_key[hold.key] = self.by_lease[hold.lease_id] = hold
 
     def remove(self, hold: Hold) -> None:
         """Stop tracking `hold`. If a newer hold has the same key or lease id, keep the newer hold."""
         if self._by_key.get(hold.key) is hold:
             del self._by_key[hold.key]
-        if self._by_lease.get(hold.lease_id) is hold:
-            del self._by_lease[hold.lease_id]
+        if self.by_lease.get(hold.lease_id) is hold:
+            del self.by_lease[hold.lease_id]
 
     def note_refusal(self, request: PutRequest | DeleteRangeRequest | TxnRequest) -> None:
         """Set `was_refused` on the lock that guards `request`. With several locks, it is unknown which one is lost."""
@@ -63,12 +63,10 @@ class Holds:
 
     def is_affected_by(self, request: object) -> bool:
         """Return whether `request` may change the key or the lease of a held lock."""
-        if not self._by_lease:
-            return False
         if isinstance(request, PutRequest):
             return request.key in self._by_key
         if isinstance(request, LeaseRevokeRequest):
-            return request.ID in self._by_lease
+            return request.ID in self.by_lease
         if isinstance(request, TxnRequest):
             return any(map(self.is_affected_by, writes_in(request)))
         return any(self._removed_by(request))
@@ -110,7 +108,7 @@ class Holds:
 
     def _removed_by(self, request: object, response: Any = None) -> Iterator[Hold]:
         """Yield the locks that `request` removes. Without its `response`, all branches of a transaction count."""
-        if isinstance(request, LeaseRevokeRequest) and (hold := self._by_lease.get(request.ID)):
+        if isinstance(request, LeaseRevokeRequest) and (hold := self.by_lease.get(request.ID)):
             yield hold
         for delete in writes_in(request, response):
             if not isinstance(delete, DeleteRangeRequest):

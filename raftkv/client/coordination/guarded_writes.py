@@ -13,7 +13,7 @@ from raftkv.client.calls.guards import GUARDS_MAX, call_with_comparisons, refuse
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.acquisition import Acquisition
 from raftkv.client.coordination.lease import REASON_TIMEOUT_S, keepalive_of
-from raftkv.client.coordination.open_blocks import guarding_locks
+from raftkv.client.coordination.open_blocks import entered_blocks, guarding_locks
 from raftkv.client.coordination.repeatable import TimeoutBudget
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, DeadlineExceeded, InvalidRequest, LockLost, RaftkvError, RequestTooLarge
@@ -40,7 +40,7 @@ def send_write(
     """
     given = guards if guards is DEFAULT else guards_of(guards)
     if given is DEFAULT:
-        if locks := guarding_locks(context.pool_slot):
+        if entered_blocks() and (locks := guarding_locks(context.pool_slot)):
             return _send_in_blocks(context, method, request, locks, timeout)
     elif given:
         try:

@@ -63,6 +63,8 @@ class _Entry(NamedTuple):
 # The blocks of the current context, outermost first. This is no `own_variable`, because the function of a blocking
 # `LeaderTask` may run in a thread that is inside a block, and `waits_for_itself` must then see that block.
 _entries: Final = ContextVar[tuple[_Entry, ...]]("raftkv lock blocks", default=())
+# The result of this is empty outside all blocks. A write tests it first, because that is cheaper than any Python call.
+entered_blocks: Final = _entries.get
 # This variable has no value. Its tokens tell one context from another, because only the context that made one can
 # reset it.
 _context_mark: Final = ContextVar[None]("raftkv context mark")
@@ -169,10 +171,8 @@ def still_open(blocks: tuple[OpenBlock, ...]) -> tuple[OpenBlock, ...]:
 def guarding_locks(client: PoolSlot) -> list[Acquisition]:
     """Return the locks that guard the current context's writes through `client` by default, innermost first."""
     locks: list[Acquisition] = []
-    if not (entries := _entries.get()):
-        return locks
     inner_prefixes: set[bytes] = set()
-    for block, acquisition, guards_writes in reversed(entries):
+    for block, acquisition, guards_writes in reversed(_entries.get()):
         if not guards_writes or acquisition.context.pool_slot is not client or block.state is _State.FORGOTTEN:
             continue
         if not acquisition.guards_block or acquisition in locks[-1:]:

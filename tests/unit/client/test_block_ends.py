@@ -239,7 +239,7 @@ async def test_a_lock_costs_two_calls_and_at_most_one_watch(client, monkeypatch,
     assert client.stats().calls - calls == 2
     assert sent["Watch"] == watches
     assert "release" not in caplog.text
-    assert not client._context.pool.shared(Holds)._by_lease
+    assert not client._context.pool.shared(Holds).by_lease
 
 
 @pytest.mark.filterwarnings("error")
