@@ -45,7 +45,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv import LockLost
+from raftkv import Client, LockLost
 from tests.support.commands import RAFTKV, environment, wait_gone
 from tests.support.waiting import until
 
@@ -505,9 +505,9 @@ def test_the_command_names_a_key_that_blocks_the_lock_for_good(shell):
     A waiter would delete such a key if the key's history showed that it once had the lease. That history is compacted.
     """
     client = shell.client
-    with contextlib.suppress(LockLost), client.lock(shell.name) as lock:
+    with contextlib.suppress(LockLost), client.lock(shell.name) as lock, Client(client.endpoints) as other:
         key = lock.key
-        client.put(key, "without the lease")
+        other.put(key, "without the lease")
     # The put only provides a later revision, up to which the history can be compacted.
     client.compact(client.put(shell.name + "-other", "").revision)
     command = [*RAFTKV, "lock", shell.name, "--endpoints", ",".join(client.endpoints)]

@@ -355,7 +355,7 @@ async def test_a_key_holds_only_while_the_lease_that_it_names_exists(client: Asy
     """
     await client.put("backups/20300131020000", "done")
     async with client.lock("backups", timeout=30) as lock:
-        await client.put(lock.key, "overwritten")
+        await other.put(lock.key, "overwritten")
         with pytest.raises(LockTimeout):
             await other.lock("backups").acquire(timeout=0)
     async with other.lock("backups", timeout=30):

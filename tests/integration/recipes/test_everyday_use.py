@@ -71,9 +71,9 @@ async def test_data_between_the_contenders_neither_stops_the_queue_nor_lets_two_
     assert len(fences) == 18
 
 
-async def test_a_holder_whose_key_has_lost_its_lease_still_holds(client: AsyncClient) -> None:
+async def test_a_holder_whose_key_has_lost_its_lease_still_holds(client: AsyncClient, other: AsyncClient) -> None:
     async with client.lock("job") as lock:
-        await client.put(lock.key, "a holder has written to its own key")
+        await other.with_options(namespace="").put(lock.key, "without the lease")
         with pytest.raises(LockTimeout):
             await client.lock("job", timeout=0).acquire()
     async with client.lock("job", timeout=30):
