@@ -91,11 +91,11 @@ MUTANTS = (
     (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, None, 40, "recovery"),
     (mutants.a_worker_forgets_a_saga_that_it_could_not_claim, sagas.Orders, 11, "recovery"),
     (mutants.follow_keeps_the_keys_that_were_deleted_before_a_compaction, views.Follower, 34, "do not go with"),
-    (mutants.a_waiting_take_raises_when_its_lease_ends, queues.Claims, 1, "a consumer without an item got LockLost"),
+    (mutants.a_waiting_take_raises_when_its_lease_ends, queues.Claims, 6, "a consumer without an item got LockLost"),
     (mutants.consumers_behind_a_dead_one_report_an_empty_queue, queues.Consumers, 2, "was free in time"),
     (mutants.a_put_forgets_its_guards, None, 3, "by the former holder"),
     (mutants.blocks_guard_nothing, None, 3, "safety"),
-    (mutants.a_lost_block_stops_guarding_its_tasks, None, 1, "has written after its block lost the lock"),
+    (mutants.a_lost_block_stops_guarding_its_tasks, None, 3, "has written after its block lost the lock"),
     (mutants.a_released_block_still_guards_its_tasks, None, 0, "has never lost its lock"),
     (mutants.nested_keys_contend, locks.Nested, 5, "names a nested holder"),
     (mutants.a_semaphore_has_one_permit_too_many, locks.Permits, 10, "all held"),
@@ -106,7 +106,7 @@ MUTANTS = (
     (mutants.a_lost_registration_logs_no_error, views.Services, 13, "has not reported an outage"),
     (mutants.an_orderly_exit_is_logged_as_a_loss, tasks.Leader, 3, "logged the error"),
     (mutants.close_revokes_no_lease, None, 0, "no leftovers"),
-    (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 1, "never retrieved"),
+    (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 0, "never retrieved"),
 )
 
 
