@@ -125,6 +125,9 @@ class Judge:
     def _on_record(self, record: logging.LogRecord) -> None:
         loop = running()
         text = record.getMessage()
+        # A node pings a connection only after a minute of silence, so it drops one that a fault has ended much later.
+        if "was dropped: no answer to a ping" in text and any(loop is each.loop for each in self._world.members):
+            return
         if record.levelno < logging.ERROR:
             # A warning is allowed at any time, but it shows that its process has not recovered yet.
             self._postpone_calm(Rule.RECOVERY, f"{loop.name} logged the warning: {text}")
