@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 
 import pytest
 
+from raftkv.recipes.coordination import scheduled_task
 from tests.support.virtual.cluster import Cluster
 from tests.unit.recipes.store import CountingClient, Store
 
@@ -23,3 +25,9 @@ def store(virtual: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
 def make(store: Store) -> Callable[[], CountingClient]:
     """Return a function that creates a new client of the node in `store`."""
     return lambda: CountingClient(store)
+
+
+@pytest.fixture
+def virtual_time_of_day(virtual, monkeypatch):
+    """Make `ScheduledTask` read the virtual clock, so that its scheduled times come due."""
+    monkeypatch.setattr(scheduled_task, "now", lambda: datetime.fromtimestamp(virtual.wall_clock(), UTC))

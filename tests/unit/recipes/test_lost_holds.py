@@ -10,7 +10,6 @@ Most tests lose the lock after 1 s.
 
 import asyncio
 import contextlib
-from datetime import UTC, datetime
 
 import pytest
 
@@ -26,7 +25,6 @@ from raftkv.recipes import (
     ShardedTask,
     Step,
 )
-from raftkv.recipes.coordination import scheduled_task
 
 TTL = 3
 BLOCKS = {
@@ -41,12 +39,6 @@ TASKS = {
     "scheduled": lambda client, work: ScheduledTask(client, "held", work, every=1, ttl=TTL),
     "sharded": lambda client, work: ShardedTask(client, "held", 1, work, ttl=TTL),
 }
-
-
-@pytest.fixture
-def virtual_time_of_day(virtual, monkeypatch):
-    """Make `ScheduledTask` read the virtual clock, so that its scheduled times come due."""
-    monkeypatch.setattr(scheduled_task, "now", lambda: datetime.fromtimestamp(virtual.wall_clock(), UTC))
 
 
 def errors(caplog):

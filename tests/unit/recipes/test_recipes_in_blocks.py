@@ -7,7 +7,6 @@ lock away, which its holder does not notice for 2 s.
 import ast
 import asyncio
 import contextlib
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -27,19 +26,14 @@ from raftkv.recipes import (
     Step,
     once,
 )
-from raftkv.recipes.coordination import scheduled_task
+
+pytestmark = pytest.mark.usefixtures("virtual_time_of_day")
 
 TASKS = {
     "leader": lambda client, work: LeaderTask(client, "job", work),
     "scheduled": lambda client, work: ScheduledTask(client, "job", work, every=1),
     "sharded": lambda client, work: ShardedTask(client, "job", 1, work),
 }
-
-
-@pytest.fixture(autouse=True)
-def virtual_time_of_day(virtual, monkeypatch):
-    """Make `ScheduledTask` read the virtual clock, so that its scheduled times come due."""
-    monkeypatch.setattr(scheduled_task, "now", lambda: datetime.fromtimestamp(virtual.wall_clock(), UTC))
 
 
 @contextlib.asynccontextmanager
