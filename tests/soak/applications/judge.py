@@ -125,10 +125,10 @@ class Judge:
     def _on_record(self, record: logging.LogRecord) -> None:
         loop = running()
         text = record.getMessage()
-        # A node pings a connection only after a minute of silence, so it drops one that a fault has ended much later.
-        if "was dropped: no answer to a ping" in text and any(loop is each.loop for each in self._world.members):
-            return
         if record.levelno < logging.ERROR:
+            # A node pings only after a minute of silence, so it drops a forgotten connection long after that fault.
+            if any(f"{peer} was dropped: no answer to a ping" in text for peer in self._world.network.forgotten_peers):
+                return
             # A warning is allowed at any time, but it shows that its process has not recovered yet.
             self._postpone_calm(Rule.RECOVERY, f"{loop.name} logged the warning: {text}")
             return

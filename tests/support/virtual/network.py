@@ -53,6 +53,8 @@ class Network:
         self.bytes_per_s: dict[tuple[str, str], float] = {}
         # For each balancer's address, this has the function that chooses where a new connection goes.
         self.balancers: dict[str, Callable[[], str]] = {}
+        # The peer addresses under which the processes know the connections that `forget` has lost.
+        self.forgotten_peers: set[str] = set()
         self._servers: dict[str, tuple[Loop, Server]] = {}  # by address
         self._connecting: dict[socket.socket, str] = {}
         self._cut_until: dict[tuple[str, str], float] = {}
@@ -68,6 +70,8 @@ class Network:
         """Lose all packets of a process's open connections, like a NAT that has forgotten them. New ones work."""
         for end in self.ends:
             end.is_lost_for_good |= name in (end.loop.name, end.other.loop.name)
+            if end.is_lost_for_good and isinstance(end, Pipe):
+                self.forgotten_peers.add("{}:{}".format(*end.getpeername()))
 
     def cut(self, source: str, target: str, seconds: float) -> None:
         """Hold back what `source` sends to `target`. The connections between them may time out meanwhile."""
