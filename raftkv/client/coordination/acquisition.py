@@ -32,11 +32,11 @@ import abc
 import asyncio
 import enum
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Literal
 
 from raftkv.client import callbacks
 from raftkv.client.calls.holds import Hold, Holds
-from raftkv.client.coordination.block_writes import BlockWrites
+from raftkv.client.coordination.block_writes import BlockWrites, DelayedReleases
 from raftkv.client.coordination.keepalive import REVOKED_REASON
 from raftkv.client.coordination.lease import Lease, LeaseState, duty_of, log_unconfirmed_release
 from raftkv.client.coordination.loss import KEY_GONE, KEY_GONE_REASON, OWN_DOING, Loss, LossCause
@@ -90,6 +90,26 @@ class _Phase(enum.Enum):
 _NOT_ACQUIRED: Final = (_Phase.ACQUIRING, _Phase.RELEASED)
 
 
+class _LossEvent(asyncio.Event):
+    """The event `lost` of a lock. It records whether the program has seen the loss."""
+
+    was_seen = False
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether the event is set. Unlike `is_set`, this does not count as seeing the loss."""
+        return super().is_set()
+
+    def is_set(self) -> bool:
+        self.was_seen |= self.is_announced
+        return self.is_announced
+
+    async def wait(self) -> Literal[True]:
+        await super().wait()
+        self.was_seen = True
+        return True
+
+
 class Acquisition(abc.ABC):
     """One acquisition of a lock: a lease and a key bound to it. After a release, it is never used again.
 
@@ -123,7 +143,7 @@ class Acquisition(abc.ABC):
         self.key = key
         self.fence = 0
         self._phase = _Phase.ACQUIRING
-        self.lost: Final = asyncio.Event()
+        self.lost: Final = _LossEvent()
         self.block_writes: Final = BlockWrites()
         self._duty.block_writes = self.block_writes
         self._namespace = namespace
@@ -132,8 +152,6 @@ class Acquisition(abc.ABC):
         # the lease.
         self._found_loss: Loss | None = None
         self._hold = Hold()
-        # Whether the program has asked for the lock's state after its loss, or for the event `lost`.
-        self.may_have_seen_loss = False
         # The `loop.time()` at which the lock will have been held for a third of its ttl.
         self._first_third_ends_at = 0.0
         self._lost_callbacks: Final = callbacks.Callbacks()
@@ -221,7 +239,7 @@ class Acquisition(abc.ABC):
 
         A removal by the lock's own client counts only if it may have stopped the work, and was not just its last step.
         """
-        return self.must_report_loss or self._hold.was_refused or (self.is_lost and self.may_have_seen_loss)
+        return self.must_report_loss or self._hold.was_refused or (self.is_lost and self.lost.was_seen)
 
     @property
     def guards_block(self) -> bool:
@@ -306,7 +324,7 @@ class Acquisition(abc.ABC):
     async def _watch_key(self) -> None:
         """Mark the lock lost when its key is deleted."""
         revision = self.fence
-        while not self.lost.is_set():
+        while not self.lost.is_announced:
             try:
                 if not await self._wait_until_deleted(self.key, revision + 1):
                     revision = await self.verify_key_exists()
@@ -337,7 +355,7 @@ class Acquisition(abc.ABC):
 
         A program may do that as its last step under the lock. So its block gets a grace period to end without an error.
         """
-        if self._phase is not _Phase.HOLDING or self.lease.state is LeaseState.LOST or self.lost.is_set():
+        if self._phase is not _Phase.HOLDING or self.lease.state is LeaseState.LOST or self.lost.is_announced:
             return
         self._phase = _Phase.GIVEN_AWAY
         self._found_loss = OWN_DOING
@@ -353,13 +371,13 @@ class Acquisition(abc.ABC):
 
     def mark_lost(self, reason: str) -> None:
         """Mark the lock lost because its key is gone, and call the callbacks that were passed to `when_lost`."""
-        if self._found_loss is None and not (self.lost.is_set() or self.lease.lost.is_set()):
+        if self._found_loss is None and not (self.lost.is_announced or self.lease.lost.is_set()):
             self._found_loss = Loss(LossCause.KEY_GONE, reason)
         self._announce_loss()
 
     def _announce_loss(self) -> None:
         """Set `lost`, stop watching the key, and call the `when_lost` callbacks, unless `lost` is already set."""
-        if self.lost.is_set():
+        if self.lost.is_announced:
             return
         self.lost.set()
         self._stop_key_watch()
@@ -375,14 +393,14 @@ class Acquisition(abc.ABC):
 
     def when_lost(self, callback: Callable[[], None]) -> None:
         """Call `callback` in the event loop when the lock is lost; immediately if it is lost already."""
-        if self.lost.is_set():
+        if self.lost.is_announced:
             callbacks.call_and_log_errors(callback)
         else:
             self._lost_callbacks.add(callback)
 
     def interrupt_with(self, callback: Callable[[], None]) -> None:
         """Call `callback` when the lock's block must stop because of a loss; immediately if it must already."""
-        if self.lost.is_set():
+        if self.lost.is_announced:
             callback()
         else:
             self._interrupt_block = callback
@@ -484,19 +502,14 @@ class Acquisition(abc.ABC):
             self.lease.abandon()
         else:
             self._stop_holding()
-            self._abandon_after_block_writes()
+            self._after_block_writes(self.lease.abandon)
 
-    def _abandon_after_block_writes(self) -> None:
-        """Revoke the lease in the background, but keep renewing it while a write of the block is in flight."""
-
-        async def abandon_later() -> None:
-            await self.block_writes.wait_until_idle()
-            self.lease.abandon()
-
+    def _after_block_writes(self, begin_release: Callable[[], None]) -> None:
+        """Call `begin_release` as soon as no write of the block is in flight. The lease is renewed until then."""
         if self.block_writes.is_idle:
-            self.lease.abandon()
+            begin_release()
         else:
-            self.context.pool.tasks.spawn_awaited_by_close(abandon_later, "release")
+            self.context.pool.shared(DelayedReleases).add(self.full_key, self.block_writes, begin_release)
 
     def begin_block(self) -> None:
         """Record that the end of an `async with` block will release the lock.

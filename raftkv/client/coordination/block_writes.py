@@ -10,10 +10,18 @@ lost, in which case they must fail.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
-from typing import Final
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
 
 from raftkv.client.callbacks import Callbacks
+
+if TYPE_CHECKING:
+    from raftkv.client.connections.pool import Pool
+
+# The longest that a closing client or the next acquisition waits for a block's writes. Both have little time.
+BLOCK_WRITES_WAIT_S: Final = 1.0
 
 
 class _State(enum.Enum):
@@ -83,6 +91,37 @@ class BlockWrites:
         """Wait while new writes are held back."""
         while self.is_paused:
             await _next_firing(self._on_resumed)
+
+
+class DelayedReleases:
+    """A client's releases in the background that still wait for the writes of their blocks. It is false if empty."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool: Final = pool
+        # Each event is set when its release has begun, and maps to the key of that lock.
+        self._keys: Final[dict[asyncio.Event, bytes]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._keys)
+
+    def add(self, key: bytes, writes: BlockWrites, begin_release: Callable[[], None]) -> None:
+        """Call `begin_release` for the lock with this `key` once `writes` is idle. A shutdown waits for that."""
+        self._keys[has_begun := asyncio.Event()] = key
+
+        async def release_later() -> None:
+            await writes.wait_until_idle()
+            begin_release()
+            del self._keys[has_begun]
+            has_begun.set()
+
+        self._pool.tasks.spawn_awaited_by_close(release_later, "release")
+
+    async def wait_for(self, name: bytes) -> None:
+        """Wait briefly until the releases below `name` have begun, so that the client is not in its own way."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(BLOCK_WRITES_WAIT_S):
+                for has_begun in [event for event, key in self._keys.items() if key.startswith(name + b"/")]:
+                    await has_begun.wait()
 
 
 async def _next_firing(callbacks: Callbacks) -> None:

@@ -39,7 +39,7 @@ from raftkv.client import clock
 from raftkv.client.calls.holds import Holds
 from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.coordination.block_writes import BlockWrites
+from raftkv.client.coordination.block_writes import BLOCK_WRITES_WAIT_S, BlockWrites
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.revoker import Revoker
 from raftkv.client.deadline_scope import no_deadline
@@ -56,9 +56,6 @@ REVOKE_TIMEOUT_S: Final = 2.0
 # This timeout replaces `REVOKE_TIMEOUT_S` once a revocation on etcd has got no response, because etcd's leader election
 # alone may take 2 s.
 REVOKE_EXTENDED_S: Final = 10.0
-# The longest that a revocation in the background waits for the writes of a lock's block. A closing client must still
-# have time to send it.
-BLOCK_WRITES_WAIT_S: Final = 1.0
 
 
 class DutyState(enum.Enum):

@@ -375,7 +375,9 @@ class _ClaimAcquisition(RecipeAcquisition):
         if not isinstance(error, asyncio.CancelledError):
             return await super().release_after_body(error)
         self._stop_holding()
-        return self._client.delay_close(in_background(self._end(False, RELEASE_TIMEOUT_S)), RELEASE_TIMEOUT_S)
+        return self._after_block_writes(
+            lambda: self._client.delay_close(in_background(self._end(False, RELEASE_TIMEOUT_S)), RELEASE_TIMEOUT_S)
+        )
 
     async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
         try:
@@ -384,7 +386,7 @@ class _ClaimAcquisition(RecipeAcquisition):
             with no_deadline(), requests_as(Role.FOLLOW_UP), contextlib.suppress(RaftkvError):
                 await self.end_claim(self, has_failed, timeout)
         except BaseException:
-            self._abandon_after_block_writes()
+            self._after_block_writes(self.lease.abandon)
             raise
         await self.lease.revoke(timeout=timeout)
 

@@ -452,6 +452,34 @@ async def test_a_cancelled_claim_without_writes_in_flight_is_released_in_the_nex
     assert client.stats().calls == calls + 1
 
 
+@pytest.mark.parametrize("is_write_cancelled", [False, True])
+@pytest.mark.parametrize("kind", ["lock", "write lock", "claim"])
+async def test_a_cancelled_block_with_a_write_in_flight_does_not_stand_in_its_own_client_s_way(
+    client, monkeypatch, kind, is_write_cancelled
+):
+    """The put takes 0.5 s, and delays the release. The next acquisition has no time to wait, yet must succeed."""
+    call = RpcCaller.call
+
+    async def delayed(context, method, *arguments):
+        if method is PUT:
+            await asyncio.sleep(0.5)
+        return await call(context, method, *arguments)
+
+    monkeypatch.setattr(RpcCaller, "call", delayed)
+    with contextlib.suppress(asyncio.CancelledError):
+        async with GUARDING[kind](client):
+            task = asyncio.create_task(client.put("data", "new"))
+            await asyncio.sleep(0.1)
+            if is_write_cancelled:
+                task.cancel()
+            raise asyncio.CancelledError
+
+    again = await GUARDING[kind](client).acquire(timeout=0)
+
+    assert again.held
+    assert task.cancelled() if is_write_cancelled else (await task).revision
+
+
 async def test_a_call_of_several_requests_may_outlast_its_block(client):
     """The update reads inside the block, and writes after the release."""
     async with client.lock("x"):

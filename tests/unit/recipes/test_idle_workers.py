@@ -82,17 +82,22 @@ async def test_run_campaigns_again_if_its_work_returns_after_a_loss(make, store,
     assert logged(caplog, "ERROR") == []
 
 
-@pytest.mark.parametrize(("then", "times_led"), [("returns", 1), ("tests held", 2), ("awaits lost", 2)])
+@pytest.mark.parametrize(
+    ("then", "times_led"), [("returns", 1), ("tests held", 2), ("tests lost", 2), ("awaits lost", 2)]
+)
 async def test_work_that_deletes_its_own_key_is_repeated_unless_that_was_its_last_step(make, then, times_led):
     client = make()
 
     async def work(leadership):
-        if task.times_led == 1:
+        lost = leadership.lost
+        if task.times_led == 1 and not lost.is_set():
             await client.delete(leadership.key)
             if then == "tests held":
                 assert not leadership.held
+            elif then == "tests lost":
+                assert lost.is_set()
             elif then == "awaits lost":
-                await leadership.lost.wait()
+                await lost.wait()
 
     task = LeaderTask(client, "reports", work)
     await task.run()
