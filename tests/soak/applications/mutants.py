@@ -26,7 +26,7 @@ from raftkv.common import lock_keys
 from raftkv.recipes import LeaderTask, Semaphore
 from raftkv.recipes.coordination import following, leader_task, queue, queue_line, registry
 from raftkv.recipes.coordination.scheduled_task import Shift
-from raftkv.recipes.support import shared_leases
+from raftkv.recipes.support import ownership, shared_leases
 from raftkv.recipes.support.ownership import Ownership
 from raftkv.recipes.workflows.saga import saga
 from tests.soak.nested_keys import named_lease_at_any_depth
@@ -216,6 +216,11 @@ def an_orderly_exit_is_logged_as_a_loss(patch: pytest.MonkeyPatch) -> None:
 
 
 # No leftovers
+
+
+def the_release_of_a_saga_outlives_its_client(patch: pytest.MonkeyPatch) -> None:
+    """Closing the client does not end the pause between two attempts to release a saga, so a task is left behind."""
+    patch.setattr(ownership, "wait_until_set", lambda event, timeout_s: asyncio.sleep(timeout_s))
 
 
 def close_revokes_no_lease(patch: pytest.MonkeyPatch) -> None:

@@ -105,6 +105,7 @@ MUTANTS = (
     (mutants.a_saga_worker_logs_no_outage, sagas.Orders, 38, "has not reported an outage"),
     (mutants.a_lost_registration_logs_no_error, views.Services, 13, "has not reported an outage"),
     (mutants.an_orderly_exit_is_logged_as_a_loss, tasks.Leader, 3, "logged the error"),
+    (mutants.the_release_of_a_saga_outlives_its_client, sagas.Orders, 552, "still has the tasks"),
     (mutants.close_revokes_no_lease, None, 0, "no leftovers"),
     (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 0, "never retrieved"),
 )
