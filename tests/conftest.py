@@ -43,7 +43,19 @@ grpc_library.load()
 # Hypothesis uses fixed examples and no time limit, on every machine. `--hypothesis-profile default` tries new examples.
 hypothesis.settings.load_profile("ci")
 
-GATE_PROGRAMS = ("etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "gcc", "curl", "openssl")
+GATE_PROGRAMS = (
+    "etcd",
+    "etcdctl",
+    "systemd-analyze",
+    "unshare",
+    "nsenter",
+    "ip",
+    "gcc",
+    "curl",
+    "openssl",
+    "haproxy",
+    "nginx",
+)
 LEVELS = {
     "gate": "of .ci/run",
     "full": "of .ci/run --full (other servers and clients, browsers, benchmarks, mutants, long runs, examples)",
