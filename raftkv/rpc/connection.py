@@ -54,6 +54,7 @@ from raftkv.rpc.frames import (
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.header_codec import encode_block
 from raftkv.rpc.headers import (
+    HTTP_STATUS_TEXT,
     RESPONSE_HEADERS,
     HeadersTooLong,
     code_for_http_status,
@@ -796,7 +797,7 @@ class Connection(asyncio.Protocol):
             # The trailers lack a status, so `_on_stream_ended` will fail the call.
             return
         elif http_status != "200":
-            status = CallStatus(code_for_http_status(http_status), f"HTTP status {http_status}")
+            status = CallStatus(code_for_http_status(http_status), HTTP_STATUS_TEXT + http_status)
         elif not is_grpc(content_type):
             status = CallStatus(grpc.StatusCode.UNKNOWN, f"not a gRPC response: content-type {content_type!r}")
         else:
@@ -824,9 +825,9 @@ class Connection(asyncio.Protocol):
             return
         if not event.remote_reset:
             status = CallStatus(grpc.StatusCode.INTERNAL, "the peer violated the HTTP/2 protocol in this call")
-        elif self._on_call is None and event.error_code == ErrorCodes.REFUSED_STREAM:
-            status = _unprocessed_status("the peer is not accepting new calls at the moment")
         else:
+            # RFC 9113 (8.7) lets a client repeat any request after REFUSED_STREAM. But HAProxy sends that code when it
+            # loses the server, even if it has passed the request on. So no reset proves that a call was not executed.
             code = grpc.StatusCode.CANCELLED if self._on_call is not None else code_for_reset(event.error_code)
             status = CallStatus(code, "the call was reset by the peer")
         self._end_call(call, status)

@@ -6,6 +6,7 @@ The rules come from gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 from urllib.parse import quote
@@ -20,6 +21,10 @@ HEADERS_BYTES_MAX: Final = 1 << 16
 MESSAGE_BYTES_MAX: Final = 4096
 """The length at which `grpc-message` is truncated. Many clients reject headers above 8 KiB. They would then report
 the oversized headers instead of the call's error."""
+HTTP_STATUS_TEXT: Final = "HTTP status "
+"""The beginning of the message of a call whose response had an HTTP status, but no gRPC status."""
+# grpcio reveals the HTTP status only in its message, which has the second form.
+_HTTP_STATUS: Final = re.compile(rf"(?:^{HTTP_STATUS_TEXT}|Received http2 header with status: )([0-9]{{3}})")
 _UNESCAPED_CHARACTERS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 # The overhead that each header adds to the total size (RFC 9113, 6.5.2).
 _ENTRY_BYTES: Final = 32
@@ -94,6 +99,12 @@ def _code_names() -> Mapping[str, str]:
 def code_for_http_status(status: str) -> grpc.StatusCode:
     """Return the gRPC status for a response that has only an HTTP status, such as an error from a proxy."""
     return grpc.StatusCode[_CODE_BY_HTTP_STATUS.get(status, "UNKNOWN")]
+
+
+def http_status_in(message: str | None) -> int:
+    """Return the HTTP status of a call that has failed with `message`, or 0 if the response had a gRPC status."""
+    found = _HTTP_STATUS.search(message or "")
+    return int(found[1]) if found else 0
 
 
 def code_for_reset(code: int) -> grpc.StatusCode:

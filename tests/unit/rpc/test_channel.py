@@ -246,22 +246,27 @@ async def test_the_channel_reconnects_and_says_why_it_cannot(peer: GrpcServer, o
     assert await echo(channel)(b"a") == b"a"
 
 
-async def test_calls_beyond_the_servers_limit_wait_for_room(peer: GrpcServer, open_channel: Any) -> None:
-    """The server allows three concurrent calls. The channel queues the rest of ten, and all succeed."""
-    await peer.stop()
-    peer.options = [("grpc.max_concurrent_streams", 3)]
-    await peer.start()
-    channel = open_channel(peer.address)
-    await echo(channel)(b"a")
-    calls = [asyncio.ensure_future(wait_for(echo(channel)(b"hold"))) for _ in range(10)]
-    await eventually(lambda: peer.running == 3)
-    peer.release.set()
-    assert await asyncio.gather(*calls) == [b"hold"] * 10
-    assert peer.most_running == 3
+async def test_calls_beyond_the_servers_limit_wait_for_room(open_channel: Any) -> None:
+    """The server allows three concurrent calls, and would refuse a fourth. The channel queues the rest of ten."""
+    running: list[Any] = []
+
+    def accept() -> Connection:
+        return Connection(Limits(calls_max=3), on_call=running.append)
+
+    async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
+        channel = open_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        try:
+            calls = asyncio.gather(*(echo(channel)(b"a", timeout=10) for _ in range(10)))
+            for unanswered in range(10, 0, -1):
+                await eventually(lambda count=min(3, unanswered): len(running) == count)
+                running.pop(0).respond(b"done")
+            assert await calls == [b"done"] * 10
+        finally:
+            await channel.close()
 
 
 async def test_calls_that_wait_behind_a_refused_call_begin(open_channel: Any) -> None:
-    """A server that allows one call at a time refuses the first stream. All three calls still succeed.
+    """A server that allows one call at a time refuses the first stream. That call fails, and the others succeed.
 
     The server is raftkv's own `Connection`, which echoes each request.
     """
@@ -277,8 +282,10 @@ async def test_calls_that_wait_behind_a_refused_call_begin(open_channel: Any) ->
     async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
         channel = open_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
         try:
-            assert await asyncio.gather(*(echo(channel)(b"a", timeout=10) for _ in range(3))) == [b"a"] * 3
-            assert not refusals
+            calls = (echo(channel)(b"a", timeout=10) for _ in range(3))
+            refused, *others = await asyncio.gather(*calls, return_exceptions=True)
+            assert refused.code() is grpc.StatusCode.UNAVAILABLE
+            assert others == [b"a"] * 2
         finally:
             await channel.close()
 

@@ -134,7 +134,8 @@ async def test_after_a_goaway_of_the_server_only_calls_that_it_has_not_begun_end
             pass
 
 
-async def test_a_call_that_the_server_refuses_may_be_retried() -> None:
+async def test_a_refused_stream_does_not_prove_that_the_call_was_not_executed() -> None:
+    """HAProxy refuses a stream when it loses the server, even if it has passed the request on."""
     async with scripted() as (connection, server):
         call = connection.open("/a", ())
         await server.begun(1)
@@ -142,7 +143,7 @@ async def test_a_call_that_the_server_refuses_may_be_retried() -> None:
         server.send()
         ended = await call.wait_end()
         assert ended.code == grpc.StatusCode.UNAVAILABLE
-        assert ended.trailers == ((EXECUTED_TRAILER, "no"),)
+        assert not ended.trailers
 
 
 async def test_more_calls_than_the_server_accepts_are_not_begun() -> None:
