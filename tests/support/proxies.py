@@ -1,7 +1,7 @@
 """Unreliable networks. To cut or delay a client's connections, use `raftkv.local.faults.proxy.Proxy` as it is.
 
-`AnswerLost`, `Overheard`, `Gate` and `SlowLine` stand between a client and a node. `proxied_cluster` has a proxy in
-front of each node's peer port, so that the network between the nodes can fail:
+`AnswerLost`, `Overheard`, `Breakable`, `Gate` and `SlowLine` stand between a client and a node. `proxied_cluster` has a
+proxy in front of each node's peer port, so that the network between the nodes can fail:
 
     async with proxied_cluster("raftkv", 5) as (cluster, proxies):
         proxies.cut("n1")       # no byte passes between n1 and the other nodes, but all connections stay open
@@ -112,6 +112,20 @@ class Overheard(_Forwarder):
             while data := source.recv(self.piece_bytes):
                 if to_node and self._request in data:
                     self.happened.set()
+                target.sendall(data)
+        _end(source, target)
+
+
+class Breakable(_Forwarder):
+    """Forwards everything, until a test breaks the open connections."""
+
+    def break_connections(self) -> None:
+        """End the open connections. New ones work as before."""
+        _end(*self._sockets[1:])
+
+    def _carry(self, source: socket.socket, target: socket.socket, to_node: bool) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(self.piece_bytes):
                 target.sendall(data)
         _end(source, target)
 

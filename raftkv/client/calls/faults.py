@@ -13,6 +13,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Final
 
 from raftkv._pb import session_pb2
@@ -39,7 +40,7 @@ from raftkv.client.errors import (
     Unavailable,
 )
 from raftkv.rpc.grpc_library import grpc
-from raftkv.rpc.headers import code_name_for
+from raftkv.rpc.headers import code_name_for, http_status_in
 from raftkv.rpc.trailers import (
     COMPACT_REVISION_TRAILER,
     ERROR_TRAILER,
@@ -149,6 +150,8 @@ class Fault:
     """For COMPACTED, the oldest revision that can still be read. 0 if the server did not report it."""
     field: str = ""
     """The name of the invalid request field, or of the limit that was reached."""
+    http_status: int = 0
+    """The status of a proxy's own response, which has no gRPC status. `proxy_errors` interprets it."""
 
 
 NO_ANSWER: Final = Fault(FaultKind.NO_RESPONSE, "DEADLINE_EXCEEDED", "no response arrived in time", False)
@@ -321,13 +324,16 @@ def _fault_from_grpc_code(code: grpc.StatusCode, text: str, trailer_texts: dict[
         # gRPC itself rejected an oversized message. "CLIENT: Received" means that this message was the *response*, so
         # the request was executed.
         return Fault(FaultKind.TOO_LARGE, "REQUEST_TOO_LARGE", text, not_executed="CLIENT: Received" not in text)
-    kind = _kind_of_grpc_code(code)
+    http_status = http_status_in(text)
+    if http_status == HTTPStatus.NOT_FOUND:
+        code = grpc.StatusCode.UNAVAILABLE
     return Fault(
-        kind,
+        _kind_of_grpc_code(code),
         code.name,
         text,
         not_executed=code.name in _INVALID_REQUEST_CODES,
         retry_after_s=_retry_after_s(trailer_texts),
+        http_status=http_status,
     )
 
 

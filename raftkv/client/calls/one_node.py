@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any
 
 from raftkv.client.calls.attempt import Attempt, count_failure
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
+from raftkv.client.calls.faults import FaultKind, error_from_fault
+from raftkv.client.calls.proxy_errors import fault_of_call
 from raftkv.client.calls.retry import Action, Decision, Retries
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.grace import Role, requests_as
@@ -45,14 +47,14 @@ class NodeCall:
 
     @cancel_on_caller_deadline
     async def after_failure(
-        self, attempt: Attempt, method: str, error: grpc.aio.AioRpcError, *, may_retry: bool = True
+        self, attempt: Attempt, method: Method[Any, Any], error: grpc.aio.AioRpcError, *, may_retry: bool = True
     ) -> None:
         """Record a failed attempt, and raise the call's error unless the call may be retried.
 
         Before a retry, back off, and log in if necessary.
         """
         pool = self._context.pool
-        fault = fault_from_rpc_error(error)
+        fault = fault_of_call(error, method.path, pool.view)
         earlier_failures, self._failure_count = self._failure_count, self._failure_count + 1
         will_log_in = attempt.failed(fault)
         # A request without an auth token runs as the user in the client's TLS certificate, who may have no permissions.
@@ -65,7 +67,7 @@ class NodeCall:
         elif may_retry and fault.kind is FaultKind.OVERLOADED:
             decision = self._retries.decide(fault, None, is_mutation=False, remaining_s=self.remaining_s())
         attempt.report(
-            method, fault, self._failure_count, decision.delay_s if decision.action is Action.RETRY else None
+            method.name, fault, self._failure_count, decision.delay_s if decision.action is Action.RETRY else None
         )
         if decision.action is not Action.RETRY:
             raise error_from_fault(fault, endpoint=self.endpoint.address, attempts=self._failure_count) from error
@@ -95,7 +97,7 @@ class NodeCall:
                             yield response
                         return
                     except grpc.aio.AioRpcError as error:
-                        await self.after_failure(attempt, method.name, error, may_retry=not has_response)
+                        await self.after_failure(attempt, method, error, may_retry=not has_response)
                     finally:
                         call.cancel()
         finally:
@@ -170,7 +172,7 @@ async def call_endpoint(
                     try:
                         response = await endpoint.response_of(sent)
                     except grpc.aio.AioRpcError as error:
-                        await call.after_failure(attempt, method.name, error)
+                        await call.after_failure(attempt, method, error)
                     except asyncio.CancelledError:
                         if cancellation_count() > cancellations or not endpoint.has_cancelled(sent):
                             raise

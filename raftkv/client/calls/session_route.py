@@ -11,10 +11,12 @@ import math
 from collections.abc import Collection
 from typing import Final
 
+from raftkv.client.calls.proxy_errors import is_routed
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, SETTLED_S
+from raftkv.client.methods import SESSION_STREAM, STATUS
 
 
 class SessionRoute:
@@ -34,6 +36,8 @@ class SessionRoute:
         self._accepts_leader: Final = purpose is RoutingPurpose.SESSION
         # The nodes that new streams should avoid, each with the time until which it is avoided.
         self._ejected: dict[Endpoint, float] = {}
+        # The addresses at which a node has responded on a session stream.
+        self._answered_at: Final[set[str]] = set()
 
     async def choose(self, tried: Collection[Endpoint], *, sends_bulk: bool) -> Endpoint:
         """Choose a node for a new stream, and return the connection to use. Avoid the nodes in `tried` if possible."""
@@ -54,6 +58,20 @@ class SessionRoute:
             await pool.wait_until(lambda: home.bypass is None or home.serving_bypass(), max(0.0, left_s))
         self.endpoint = home.serving_bypass() or home
         return self.endpoint
+
+    def on_answered(self) -> None:
+        """Record that the node has responded on the stream."""
+        self._answered_at.add(self.home.address)
+
+    async def forwards_only_etcd_api(self) -> bool:
+        """After a stream has got a 404, return whether the proxy has routes for etcd's API, but none for sessions."""
+        home = self.home
+        # Try the stream's path once more at the end, because all routes may have come back since the first 404.
+        return (
+            home.address not in self._answered_at
+            and await is_routed(home, STATUS.path) is True
+            and await is_routed(home, SESSION_STREAM.path) is False
+        )
 
     @property
     def is_shared(self) -> bool:

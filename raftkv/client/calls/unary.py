@@ -16,9 +16,9 @@ from raftkv.client.calls.faults import (
     FaultKind,
     closed_in_flight_error,
     error_from_fault,
-    fault_from_rpc_error,
     outcome_unknown_error,
 )
+from raftkv.client.calls.proxy_errors import fault_of_call
 from raftkv.client.calls.retry import Action, Retries, Retry, attempt_timeout_s, may_have_executed
 from raftkv.client.calls.tracing import traceparent
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
@@ -168,7 +168,7 @@ def _retry_delay_s(
     if pool.closed:
         perhaps_done = may_have_executed(NO_ANSWER, is_mutation=is_mutation)
         raise closed_in_flight_error(perhaps_done=perhaps_done, endpoint=address, attempts=retries.count + 1) from None
-    fault = STREAM_ENDED if error is None else fault_from_rpc_error(error)
+    fault = STREAM_ENDED if error is None else fault_of_call(error, method.path, pool.view)
     # If the attempt got no response, but ended before `endpoint.lateness` had timed out, keep that timer running. The
     # node is then still probed when the timer fires.
     if endpoint.lateness.is_late or not fault.kind.blames_endpoint:

@@ -28,6 +28,7 @@ from raftkv.rpc.call import CallStatus
 from raftkv.rpc.channel import READY, SHUTDOWN, Channel, ChannelState, to_grpc_error
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.grpc_library import creating_channel, grpc, rpc_errors
+from raftkv.rpc.headers import http_status_in
 from raftkv.rpc.limits import Limits
 
 # With this header, an etcd node that has no leader refuses a call. Without it, a write hangs for 7 s.
@@ -309,11 +310,22 @@ class Endpoint(Node):
         try:
             return await self.health_check(service, metadata=metadata) is health.Health.SERVING
         except rpc_errors() as error:
-            if error.code().name == "UNAVAILABLE" and "no leader" not in (error.details() or ""):
-                return None
+            code = error.code().name
             # These errors count as serving. etcd returns NOT_FOUND for any named service, and its proxy has no health
             # service at all.
-            return error.code().name in ("NOT_FOUND", "UNIMPLEMENTED")
+            if code == "NOT_FOUND" or self.shows_no_health_service(error):
+                return True
+            if code in ("UNAVAILABLE", "UNIMPLEMENTED") and "no leader" not in (error.details() or ""):
+                return None
+            return False
+
+    def shows_no_health_service(self, error: grpc.aio.AioRpcError) -> bool:
+        """Return whether `error` from the health service means that this address does not offer that service.
+
+        A proxy's 404, which gRPC maps to UNIMPLEMENTED, is only an outage if the service has responded before.
+        """
+        is_outage = self.has_reported_health and http_status_in(error.details())
+        return error.code().name == "UNIMPLEMENTED" and not is_outage
 
     async def fetch_connect_error(self) -> None:
         """Store in `connect_error` why the channel cannot connect.

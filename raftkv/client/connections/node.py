@@ -50,6 +50,8 @@ class Node(abc.ABC):
         self.reports_progress = False
         # True if the server does not implement gRPC's health service. `etcd grpc-proxy` is an example.
         self.lacks_health_service = False
+        # True once the health service has responded at this address, on any connection.
+        self.has_reported_health = False
         # The value of `ClusterView.generation` at the time when the node last responded.
         self.alive_generation = -1
         self.response_count = 0

@@ -28,6 +28,7 @@ from raftkv.client.connections.view import ClusterView
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import READY
 from raftkv.rpc.grpc_library import rpc_errors
+from raftkv.rpc.headers import http_status_in
 
 
 class WatchdogPool(Protocol):
@@ -122,20 +123,25 @@ class Watchdog:
                     endpoint.cancel_moved_reads()
 
     async def _read_health(self) -> None:
+        endpoint = self._endpoint
         while True:
-            call = self._endpoint.health_watch(KV_SERVICE)
+            had_worked = bool(endpoint.member_id)
+            call = endpoint.health_watch(KV_SERVICE)
             try:
                 # Use `read` instead of `async for`, which grpc.aio implements with an asynchronous generator.
                 # `asyncio.run` closes all such generators at its end, even while the client still runs.
                 while isinstance(status := await call.read(), Health):
-                    self._is_draining = False
-                    self._pool.view.on_health(self._endpoint, status)
+                    self._is_draining = endpoint.lacks_health_service = False
+                    endpoint.has_reported_health = True
+                    self._pool.view.on_health(endpoint, status)
             except rpc_errors() as error:
                 self._is_draining = error.details() == "etcdserver: server stopped"
-                if error.code().name == "UNIMPLEMENTED":
-                    self._endpoint.lacks_health_service = True
-                    self._pool.view.on_health(self._endpoint, Health.SERVICE_UNKNOWN)
-                    return
+                if endpoint.shows_no_health_service(error):
+                    endpoint.lacks_health_service = True
+                    self._pool.view.on_health(endpoint, Health.SERVICE_UNKNOWN)
+                    # A proxy that has not passed on any call yet may still get its routes.
+                    if had_worked or not http_status_in(error.details()):
+                        return
             finally:
                 # grpc.aio does not cancel abandoned streams (grpc #43462).
                 call.cancel()

@@ -33,6 +33,7 @@ import contextlib
 import math
 import weakref
 from collections.abc import Callable, Sequence
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftkv._pb import common_pb2, kv_pb2, watch_pb2
@@ -46,6 +47,7 @@ from raftkv.client.calls.faults import (
     fault_from_cancel_reason,
     fault_from_rpc_error,
 )
+from raftkv.client.calls.proxy_errors import as_unimplemented, has_worked
 from raftkv.client.calls.retry import Retries, Retry
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
@@ -464,7 +466,9 @@ class WatchStream:
                 if is_for_readers and not await self._handle(response, endpoint.address):
                     break
         except grpc.aio.AioRpcError as error:
-            return fault_from_rpc_error(error)
+            fault = fault_from_rpc_error(error)
+            is_wrong_address = fault.http_status == HTTPStatus.NOT_FOUND and not has_worked(self._pool.view)
+            return as_unimplemented(fault) if is_wrong_address else fault
         except asyncio.InvalidStateError:
             # The call ended before the first write.
             pass
