@@ -228,9 +228,6 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         self._credentials = credentials
         # The original client, if this client is a clone that `with_options` has made.
         self._root: AsyncClient | None = None
-        # The tasks for which `close` waits, each with its timeout in seconds. See `delay_close`.
-        self._close_delays: dict[asyncio.Task[Any], float] = {}
-        self._before_close: dict[Callable[[], Awaitable[object]], None] = {}  # an ordered set
         settings = PoolSettings(
             routing=routing,
             discover=discover,
@@ -453,25 +450,13 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
     async def close(self, *, grace_s: float = 0.0) -> None:
         """Release all locks, revoke the leases that this client keeps alive, and close all connections.
 
-        Later calls raise Closed.
+        Later calls raise Closed. If this call is interrupted, the client finishes closing in the background.
 
         Args:
             grace_s: how long to wait for calls in flight, before the locks are released. Calls that take longer raise
                 Closed. Watches and waits for a lock are not waited for.
         """
-        if self._root is not None:
-            return
-        try:
-            await self._run_before_close()
-            if grace_s:
-                # Let the tasks that the program has just created begin their calls, even on an unused client.
-                await asyncio.sleep(0)
-            if self._context.pool.loop is asyncio.get_running_loop():
-                # A task that was just cancelled may call `delay_close` as it cleans up. Let such tasks run first.
-                await asyncio.sleep(0)
-                if self._close_delays:
-                    await asyncio.wait(self._close_delays, timeout=max(self._close_delays.values()))
-        finally:
+        if self._root is None:
             await self._context.pool.close(grace_s)
 
     def before_close(self, callback: Callable[[], Awaitable[object]]) -> Callable[[], object]:
@@ -480,24 +465,14 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         Returns:
             A function that removes the callback.
         """
-        callbacks = self.root._before_close
+        callbacks = self._context.pool.closing.callbacks
         callbacks[callback] = None
         return lambda: callbacks.pop(callback, None)
-
-    async def _run_before_close(self) -> None:
-        while self._before_close and self._context.pool.loop in (None, asyncio.get_running_loop()):
-            callback, _ = self._before_close.popitem()
-            try:
-                await callback()
-            except Exception:
-                # Run the remaining callbacks before raising, because they may have writes to flush.
-                await self._run_before_close()
-                raise
 
     def delay_close(self, task: asyncio.Task[Any], timeout: Duration) -> None:
         """Make `close` wait up to `timeout` seconds for `task`. The client and its leases stay usable meanwhile."""
         timeout = check_seconds("timeout", timeout, allow_zero=True)
-        delays = self.root._close_delays
+        delays = self._context.pool.closing.delays
         delays[task] = timeout
         task.add_done_callback(lambda _: delays.pop(task, None))
 

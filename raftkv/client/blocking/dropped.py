@@ -64,5 +64,5 @@ def _is_busy(client: AsyncClient) -> bool:
         or pool.shared(Revoker).is_busy
         or pool.shared(_work_of)
         or pool._listeners
-        or client._close_delays
+        or pool.closing.delays
     )

@@ -1,17 +1,22 @@
 """The interface through which the parts of a client take part in its shutdown and in its close.
 
 Three kinds of part do so. The *renewer* (`LeaseKeepAlive`) keeps leases alive, the *revoker* (`Revoker`) ends them in
-the background, and each `Pipeline` sends calls in a session. `Pool.close` takes these steps, in this order:
+the background, and each `Pipeline` sends calls in a session. A close (`Closing`) takes these steps, in this order:
 
     step                who acts    what happens
+    before_close        recipes     Their callbacks run, the latest first. A cache flushes its buffered writes.
+    delay_close         recipes     The client waits for their tasks, such as one that puts a queue's item back.
+    the grace period    the pool    With `grace_s`, it rejects the program's new calls, and waits for those in flight.
     on_close_started    renewer     It rejects new leases, and hands the leases that it has to the revoker.
                         revoker     It tries its failed revocations once more.
                                     The pool waits for the revocations, and then rejects new calls.
     disconnect          pipeline    It ends its sessions in the cluster.
-                                    The pool cancels the background tasks.
+                                    The pool cancels the background tasks, and then closes the connections.
     on_closed           revoker     It logs the revocations that were not confirmed.
 
-`Pool.give_up` leaves out the wait and `disconnect`. If a background task fails, only `on_closed` follows.
+If `close` is cancelled, a background job takes the remaining steps. It gives the first two steps one second together,
+and leaves out the grace period. `Pool.give_up` takes only `on_close_started`, without the wait, and `on_closed`. If a
+background task fails, only `on_closed` follows.
 
 During a *shutdown*, when the program has cancelled all tasks, `Shutdown` takes the other steps:
 

@@ -4,16 +4,16 @@ The background tasks, including those that monitor the nodes, start with the fir
 run until `close`. If a task fails, the other tasks are cancelled and every later call raises an error. If the program
 cancels them, the pool's `shutdown` starts them again for as long as they are needed.
 
-The pool's `lifecycle` holds that state, and the module `lifecycle` has a diagram of the tasks' phases. The pool itself
-changes the `Access`, which says whether calls are accepted:
+The pool's `lifecycle` holds that state, and the module `lifecycle` has a diagram of the tasks' phases. The pool and its
+`closing` change the `Access`, which says whether calls are accepted:
 
     OPEN --a background task fails--> FAILED
     OPEN or FAILED --`close`, once it has waited for the releases--> CLOSED
     OPEN or FAILED --`close` before the first call, or in a forked child--> CLOSED
     OPEN or FAILED --`give_up`--> GIVEN_UP
 
-While the pool is still OPEN, its `grace` may already reject the program's new calls, as the first step of `close`.
-The module `participants` lists the later steps.
+While the pool is still OPEN, its `grace` may already reject the program's new calls, as one step of `close`. The
+module `participants` lists all steps.
 
 What the client knows about the cluster is in the pool's `view`, which the `monitor` keeps up to date.
 
@@ -28,7 +28,6 @@ The client's `ConnectionState` changes as follows:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import enum
 import logging
 import os
@@ -40,6 +39,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 from raftkv.client.callbacks import call_logged
 from raftkv.client.connections.addresses import DEFAULT_ENDPOINT, proxy_for
 from raftkv.client.connections.breaker import BreakerState
+from raftkv.client.connections.closing import Closing
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.grace import Grace
@@ -161,6 +161,7 @@ class Pool:
             on_change=self.shutdown.review,
             on_closed=self.participants.on_closed,
         )
+        self.closing: Final = Closing(self, self._lifecycle)
         # One future for each call that waits for a connection or a leader.
         self._waiters: list[asyncio.Future[None]] = []
         # These listeners are called with each new `ConnectionState`.
@@ -212,6 +213,11 @@ class Pool:
     def has_given_up(self) -> bool:
         """Whether `give_up` has closed the pool."""
         return self._lifecycle.access is Access.GIVEN_UP
+
+    @property
+    def is_open_in_this_process(self) -> bool:
+        """Whether this process has made the pool's first call, and so owns its connections and tasks."""
+        return self.loop is not None and self._pid == os.getpid()
 
     def ensure_open(self) -> asyncio.AbstractEventLoop:
         """Open the pool on first use, and raise if it cannot be used here. Returns the running event loop."""
@@ -322,16 +328,12 @@ class Pool:
         await self.wait_until(self.view.any_ready, CLOSE_WAIT_S)
         self._suspend_if_disconnected()
 
-    def begin_close(self) -> None:
-        """Start releasing the client's locks and leases in the background, and reject new ones."""
-        self.participants.on_close_started()
-
     def give_up(self, reason: str) -> None:
         """Close without waiting, because the program is ending. Later calls raise Closed with `reason`."""
         if self.closed:
             return
         self.stop_tasks()
-        self.begin_close()
+        self.participants.on_close_started()
         self._lifecycle.give_up(reason)
         self._close_tasks()
         self._set_state(ConnectionState.LOST)
@@ -346,70 +348,21 @@ class Pool:
         self.wake_waiters()
         self.tasks.close()
 
+    def disconnect(self) -> None:
+        """Cancel the tasks for good, and close the channels once they have ended. Only `closing` calls this."""
+        self._close_tasks()
+        self.tasks.run_last(self._close_channels)
+        self._set_state(ConnectionState.LOST)
+
     async def close(self, grace_s: float = 0.0) -> None:
-        """Wait for the `spawn_awaited_by_close` tasks, then reject new calls, cancel all tasks, and disconnect.
-
-        With `grace_s`, first reject the program's new calls, and give its calls in flight that long to finish.
-        """
-        if self.closed:
-            await self.shutdown.settle()
-            return
-        if self.loop is None or self._pid != os.getpid():
-            self._lifecycle.close()
-            return
-        if self.loop is not asyncio.get_running_loop():
-            raise ConfigError("event loop", "a client must be closed in the event loop where it was used")
-        try:
-            if grace_s:
-                await self.grace.wait(grace_s)
-        finally:
-            # Close even if the grace period is cancelled, or the client would reject calls and still hold its locks.
-            await self._release_and_shut_down(self.loop)
-
-    async def _release_and_shut_down(self, loop: asyncio.AbstractEventLoop) -> None:
-        if self._lifecycle.access is Access.OPEN:
-            self.begin_close()
-        deadline = loop.time() + CLOSE_WAIT_S
-        try:
-            while self.tasks.awaited_by_close and (left_s := deadline - loop.time()) > 0:
-                # Further releases may begin during the wait. For example, a lease whose grant was in flight is revoked
-                # again when the grant is answered.
-                await asyncio.wait(self.tasks.awaited_by_close, timeout=left_s)
-        finally:
-            self.shutdown.leave_client_block()
-        await self._shut_down()
+        """Release the locks and leases, reject new calls, and disconnect. The module `participants` lists the steps."""
+        await self.closing.close(grace_s)
 
     def unopened_copy(self) -> Pool:
         """Return a new pool with the same settings and current addresses as this one, but none of its other state."""
         return Pool(
             self.addresses, self.settings, hooks=self.hooks, authenticate=self._authenticate, is_default=self.is_default
         )
-
-    async def _shut_down(self) -> None:
-        # Another task or `give_up` may have closed the pool while `close` was waiting.
-        if self.closed:
-            await self.shutdown.settle()
-            return
-        self._lifecycle.close()
-        try:
-            await self._end_sessions_and_tasks()
-            await self._close_channels()
-        except asyncio.CancelledError:
-            # The pool counts as closed, so no later `close` would disconnect it.
-            for channel in self._channels():
-                # anyio cancels every further wait too, but a channel disconnects before it waits.
-                with contextlib.suppress(asyncio.CancelledError):
-                    await channel.close()
-            self._set_state(ConnectionState.LOST)
-            raise
-        self._set_state(ConnectionState.LOST)
-
-    async def _end_sessions_and_tasks(self) -> None:
-        try:
-            await self.participants.disconnect()
-        finally:
-            self._close_tasks()
-        await self.shutdown.close()
 
     # --- for calls --------------------------------------------------------------------------------------------------
 

@@ -109,8 +109,8 @@ class Tasks:
             self._launch(job)
         return lambda: self._cancel(job)
 
-    def spawn_awaited_by_close(self, work: Work, name: str) -> None:
-        """Run `work()` in the background, and make `Pool.close` wait for it.
+    def spawn_awaited_by_close(self, work: Work, name: str) -> asyncio.Future[None]:
+        """Run `work()` in the background, make `Pool.close` wait for it, and return a future for its end.
 
         This is for a request, such as a lock's release, that should reach the cluster even if the client or the program
         ends meanwhile. `work` must be safe to repeat, because it runs again if `stop` interrupts it.
@@ -123,6 +123,7 @@ class Tasks:
             ended.set_result(None)
 
         self.spawn(work, name, restarts=True, on_end=on_end)
+        return ended
 
     def start(self) -> None:
         """Start a task for each waiting job. From now on, `spawn` runs new work at once."""
@@ -138,8 +139,12 @@ class Tasks:
         """Cancel all tasks, and run `then` when they have ended. Do nothing if they are stopped already."""
         if self.is_started:
             self._lifecycle.advance(LifecycleEvent.STOP)
-            cancelled = self._cancel_running()
-            self._launch(_Job(partial(_run_after, cancelled, then), "cleanup"))
+            self._cancel_running()
+            self.run_last(then)
+
+    def run_last(self, work: Work) -> None:
+        """Run `work()` when the tasks that `stop` or `close` has cancelled have ended."""
+        self._launch(_Job(partial(_run_after, tuple(self._running), work), "cleanup"))
 
     def close(self) -> None:
         """Cancel all tasks for good."""
@@ -166,11 +171,9 @@ class Tasks:
         self._running[task] = job
         task.add_done_callback(self._on_task_done, context=contextvars.Context())
 
-    def _cancel_running(self) -> tuple[asyncio.Task[None], ...]:
-        tasks = tuple(self._running)
-        for task in tasks:
+    def _cancel_running(self) -> None:
+        for task in tuple(self._running):
             task.cancel()
-        return tasks
 
     def _cancel(self, job: _Job) -> None:
         if job.is_cancelled:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import anyio
 import pytest
 
 from raftkv import AsyncClient, Client, Closed, LockLost
@@ -55,6 +56,20 @@ async def test_a_snapshot_download_finishes(endpoints, transport):
     await client.close(grace_s=ENDLESS_S)
 
     assert await snapshot
+
+
+def test_a_cancelled_close_releases_its_lock_although_the_event_loop_ends_next(endpoints, raftkv_namespace):
+    async def main():
+        with anyio.CancelScope() as scope:
+            async with AsyncClient(endpoints, namespace=raftkv_namespace, timeout=30) as client:
+                await client.lock("lock", ttl=600).acquire()
+                scope.cancel()
+        assert scope.cancelled_caught
+
+    asyncio.run(main())
+
+    with Client(endpoints, namespace=raftkv_namespace, timeout=30) as other:
+        assert other.lock("lock").holder() is None
 
 
 def test_a_blocking_update_finishes_while_another_thread_closes_the_client(endpoints, raftkv_namespace):

@@ -148,7 +148,7 @@ async def test_a_close_that_is_cancelled_still_disconnects(virtual, caplog, canc
 
 
 async def test_a_close_that_is_cancelled_while_it_releases_a_lock_can_be_repeated(virtual):
-    """The client stays connected, so that the release can finish, and the second `close` disconnects it."""
+    """The client stays connected until the release has finished, and the second `close` waits for the end."""
     [node] = await virtual.start(1)
     tasks = asyncio.all_tasks()
     client = virtual.client()

@@ -257,8 +257,8 @@ async def test_calls_beyond_the_servers_limit_wait_for_room(open_channel: Any) -
         channel = open_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
         try:
             calls = asyncio.gather(*(echo(channel)(b"a", timeout=10) for _ in range(10)))
-            for unanswered in range(10, 0, -1):
-                await eventually(lambda count=min(3, unanswered): len(running) == count)
+            for expected in (3, 3, 3, 3, 3, 3, 3, 3, 2, 1):
+                await eventually(lambda count=expected: len(running) == count)
                 running.pop(0).respond(b"done")
             assert await calls == [b"done"] * 10
         finally:
