@@ -24,10 +24,9 @@ REMEMBERED_S: Final = 60.0
 
 
 def is_cut(fault: Fault, sent_bytes: int) -> bool:
-    """Return whether a proxy seems to have ended a stream with `fault` because of its size."""
-    if fault.http_status == HTTPStatus.CONTENT_TOO_LARGE:
-        return sent_bytes > 0
-    return fault.code == "INTERNAL" and sent_bytes >= RESET_BYTES_MIN
+    """Return whether a proxy seems to have ended a stream with calls in flight because of its size."""
+    is_reset = fault.code == "INTERNAL" and sent_bytes >= RESET_BYTES_MIN
+    return is_reset or fault.http_status == HTTPStatus.CONTENT_TOO_LARGE
 
 
 class StreamBudget:

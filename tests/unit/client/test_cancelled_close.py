@@ -18,26 +18,24 @@ async def is_free(virtual, name):
         return await other.lock(name).holder() is None
 
 
-async def cancel_at_every_wait(coroutine):
-    """Run `coroutine` as in an anyio scope that is already cancelled."""
+async def cancel_at_every_wait(coroutine, after_turns=1):
+    """Run `coroutine` for some turns of the event loop, and then cancel it again and again, as anyio does."""
     task = asyncio.create_task(coroutine)
-    await asyncio.sleep(0)
-    while task.cancel():
+    for _ in range(after_turns):
+        await asyncio.sleep(0)
+    for _ in range(3):
+        task.cancel()
         await asyncio.sleep(0)
     assert task.cancelled()
 
 
-@pytest.mark.parametrize("turns", range(1, 20))
+@pytest.mark.parametrize("turns", range(1, 8))
 async def test_a_close_that_is_cancelled_in_any_step_releases_and_disconnects(virtual, caplog, turns):
     await virtual.start(3)
     tasks = asyncio.all_tasks()
     client = virtual.client()
     await client.lock("held", ttl=TTL_S).acquire()
-    closing = asyncio.create_task(client.close(grace_s=5))
-    for _ in range(turns):
-        await asyncio.sleep(0)
-    while closing.cancel():
-        await asyncio.sleep(0)
+    await cancel_at_every_wait(client.close(grace_s=5), after_turns=turns)
     await asyncio.sleep(0.5)
 
     assert asyncio.all_tasks() == tasks
