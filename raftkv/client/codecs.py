@@ -6,7 +6,8 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Generic, Protocol, TypeVar, overload
 
-from raftkv.client.read_back import LostPart, changes, losses
+from raftkv.client.lost_parts import losses, lost_subclass_fields
+from raftkv.client.read_back import Change, changes
 from raftkv.client.slips import UngrantedId
 from raftkv.common.user_text import as_utf8
 
@@ -25,7 +26,7 @@ class Json(Generic[T]):
     """A codec that stores values as JSON, and checks them against a type when it reads them.
 
     It handles dataclasses, pydantic models, TypedDicts, enums, dates, UUIDs, decimals, and containers of them. `dumps`
-    warns if a part of the value is lost, such as NaN, which is stored as null.
+    raises ValueError if the JSON would lack a part of the value, such as NaN.
 
     ```python
     from dataclasses import dataclass
@@ -43,8 +44,8 @@ class Json(Generic[T]):
         type: what `loads` returns, for example `Order` or `list[Order]`. Without it, `loads` returns plain JSON values.
 
     If you give a `type`, `dumps` also decodes what it has encoded, so the type's validators run on each write. `dumps`
-    then warns if the decoded value differs from the original. That happens, for example, if a field holds an instance
-    of a subclass of its declared class.
+    then warns if the decoded value differs from the original. That happens, for example, if a validator changes it, or
+    if a field that is declared as `Any` holds a date, which is read back as text.
     """
 
     @overload
@@ -62,29 +63,31 @@ class Json(Generic[T]):
 
         Raises:
             TypeError: JSON cannot hold a value of this type.
-            ValueError: the value contains a pydantic secret, which would be stored as asterisks, or it has infinity in
-                a field that is declared as a float.
+            ValueError: the JSON would lack a part of the value, which the message names. That part is NaN or infinity,
+                an item of a dict whose key is the same in JSON as another (1 and "1"), a pydantic secret, or a field
+                of a subclass that pydantic omits because the model declares only the base class.
         """
-        # Collect the pydantic models in the value, because only a model can hold a secret.
-        models: list[object] = []
+        # Collect the pydantic models in the value, each with its plain form. Only a model masks or omits a field.
+        models: list[tuple[object, object]] = []
         data = _encode(value, models.append)
-        found: list[LostPart] = []
         # Search the value for lost data only if it may have a secret, a float that was stored as null, or dict keys
         # that are equal in JSON. Decoding keeps only one of several equal keys, so JSON with such keys gets shorter
         # when it is decoded and encoded again.
-        if models or b"null" in data or _shrinks_when_read(data):
-            found += losses(value, self._type, _encode)
-        if refused := next((loss for loss in found if loss.is_refused), None):
-            raise ValueError(f"{refused.path} {refused.problem}")
-        if self._type is not Any and not found:
-            try:
-                found += changes(value, self.loads(data), "value", to_plain)
-            except Exception as error:  # noqa: BLE001
-                # The validators of the user's type may raise any exception.
-                found.append(LostPart("value", f"cannot be read by {self!r} ({type(error).__name__})"))
+        found = losses(value, _encode) if models or b"null" in data or _shrinks_when_read(data) else []
+        for model, plain in models:
+            found += lost_subclass_fields(model, plain, type(model).__name__, to_plain)
         if found:
-            found[0].warn()
+            raise ValueError(f"{found[0].path} {found[0].problem}")
+        if self._type is not Any and (change := self._first_change(value, data)):
+            change.warn()
         return data
+
+    def _first_change(self, value: T, data: bytes) -> Change | None:
+        try:
+            return next(changes(value, self.loads(data), "value", to_plain), None)
+        except Exception as error:  # noqa: BLE001
+            # The validators of the user's type may raise any exception.
+            return Change("value", f"cannot be read by {self!r} ({type(error).__name__})")
 
     def loads(self, data: bytes, /) -> T:
         """Decode a stored value, which may have any encoding that `KeyValue.json` accepts.
@@ -111,13 +114,14 @@ def to_plain(value: object) -> Any:
     return msgspec.to_builtins(value, enc_hook=_from_model, order="deterministic")
 
 
-def _encode(value: object, on_model: Callable[[object], None] = lambda _: None) -> bytes:
+def _encode(value: object, on_model: Callable[[tuple[object, object]], None] = lambda _: None) -> bytes:
     # msgspec is imported on first use, so that commands start quickly.
     import msgspec
 
     def from_model(model: object) -> Any:
-        on_model(model)
-        return _from_model(model)
+        plain = _from_model(model)
+        on_model((model, plain))
+        return plain
 
     return msgspec.json.encode(value, enc_hook=from_model)
 

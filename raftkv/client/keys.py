@@ -9,6 +9,7 @@ from typing import Final, Protocol, TypeAlias
 from raftkv._pb import common_pb2
 from raftkv.client.errors import ConfigError, InvalidRequest
 from raftkv.client.results import KeyValue
+from raftkv.client.slips import UngrantedId
 from raftkv.common.prefixes import FROM_KEY as FROM_KEY
 from raftkv.common.prefixes import prefix_end as prefix_end
 
@@ -46,6 +47,20 @@ def lease_id_of(lease: LeaseArg) -> int:
         remedy = "await it" if hasattr(lease, "__await__") else "call its `grant()`"
         raise ConfigError("lease", f"has not been granted; {remedy}, or use it in a `with` statement")
     return lease.id
+
+
+def lease_id_for_key(lease: LeaseArg) -> int:
+    """Return the id of `lease` for a put or a comparison, in which 0 means "no lease".
+
+    Raise ConfigError for a lease that has not been granted yet, and for an id that was read from such a lease.
+    """
+    if type(lease) is UngrantedId:
+        raise ConfigError(
+            "lease",
+            "this id is 0, because the lease had not been granted when it was read; "
+            "use the lease in a `with` statement, or call its `grant()` first",
+        )
+    return lease_id_of(lease)
 
 
 def key_list(keys: Iterable[Text]) -> list[Text]:

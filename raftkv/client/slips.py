@@ -1,4 +1,4 @@
-"""Warnings about mistakes in using the SDK that would otherwise go unnoticed. Each names the user's line of code."""
+"""Detects mistakes in using the SDK that would otherwise go unnoticed. Each warning names the user's line of code."""
 
 from __future__ import annotations
 
@@ -14,34 +14,7 @@ _UNUSED: Final = "raftkv: this `{}()` did nothing, because its result was droppe
 
 
 class UngrantedId(int):
-    """The id 0 of a lease that has not been granted yet.
-
-    The object records the line of code that read the id, so that `warn` can name that line even from another thread.
-    """
-
-    def __init__(self) -> None:
-        # Frame 2 is the code that reads the lease's id. Frame 1 is `IdBeforeGrant.__get__`.
-        frame = sys._getframe(2)
-        self._place = (frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", "<string>"))
-        self._registry = frame.f_globals.setdefault("__warningregistry__", {})
-
-    def warn(self) -> None:
-        """Warn that a key is being written with the id of a lease that has not been granted."""
-        text = (
-            "raftkv: this lease has not been granted, so its id is 0 and the key will never expire; "
-            "use the lease in a `with` statement, or call its `grant()` first"
-        )
-        warnings.warn_explicit(text, RuntimeWarning, *self._place, self._registry)
-
-    def __reduce__(self) -> tuple[type[int], tuple[()]]:
-        return int, ()
-
-
-class IdBeforeGrant:
-    """A descriptor that returns an `UngrantedId` until the instance gets its own attribute of the same name."""
-
-    def __get__(self, instance: object, owner: type | None = None) -> int:
-        return UngrantedId()
+    """The id 0 of a lease that has not been granted yet. Unlike a plain 0, it does not mean "no lease"."""
 
 
 def must_use(result: T) -> T:

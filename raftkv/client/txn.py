@@ -20,10 +20,9 @@ from typing import Any, Final, Generic, NoReturn, Protocol, Self, TypeAlias, Typ
 
 from raftkv._pb import kv_pb2
 from raftkv.client.errors import InvalidRequest
-from raftkv.client.keys import LeaseArg, Namespace, Text, lease_id_of, to_bytes
+from raftkv.client.keys import LeaseArg, Namespace, Text, lease_id_for_key, to_bytes
 from raftkv.client.options import DEFAULT, Default, TimeoutArg
 from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult, TxnResult
-from raftkv.client.slips import UngrantedId
 
 Compare = kv_pb2.Compare
 # The default limit of raftkv and etcd on the number of operations in a transaction.
@@ -94,7 +93,7 @@ class _Field:
                 raise TypeError(f"a value must be compared with str or bytes, not {type(operand).__name__}")
             return Comparison(key.key, key.end, key.prefix, self._name, operator, to_bytes(operand, "value"))
         if self._name == "lease":
-            operand = lease_id_of(operand)  # type: ignore[arg-type]
+            operand = lease_id_for_key(operand)  # type: ignore[arg-type]
         if not isinstance(operand, int) or isinstance(operand, bool):
             raise TypeError(f"{self._name} must be compared with an int, not {type(operand).__name__}")
         if not -(2**63) <= operand < 2**63:
@@ -291,10 +290,8 @@ class Put:
     def _fill(self, message: kv_pb2.PutRequest, namespace: Namespace) -> None:
         message.key = namespace.prefixed_key(self.key)
         message.value = to_bytes(self.value, "value")
-        if (lease := lease_id_of(self.lease)) not in _UNSET:
+        if (lease := lease_id_for_key(self.lease)) not in _UNSET:
             message.lease = lease
-        elif type(lease) is UngrantedId:
-            lease.warn()
         if self.prev:
             message.prev_kv = self.prev
         if self.ignore_value:

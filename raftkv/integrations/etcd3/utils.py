@@ -28,7 +28,9 @@ def increment_last_byte(byte_string: bytes) -> bytes:
 
 def lease_to_id(lease: Lease | int | None) -> int:
     """Return the ID of a lease, or 0 for None."""
-    return int(getattr(lease, "id", lease) or 0)  # type: ignore[arg-type]
+    lease_id = getattr(lease, "id", lease)
+    # Keep the class of an int, by which the SDK recognizes the ID of one of its leases that is not granted yet.
+    return lease_id if isinstance(lease_id, int) else int(lease_id or 0)  # type: ignore[arg-type]
 
 
 def response_to_event_iterator(response_iterator: Iterable[WatchResponse]) -> Iterator[Event]:

@@ -137,6 +137,8 @@ class Store(dist.Store):
         self._change(key, lambda old: (old or b"") + _bytes(value))
 
     def add(self, key: str, value: int) -> int:
+        if value != int(value):
+            raise ValueError(f"value: {value} is not a whole number")
         return int(self._change(key, lambda old: b"%d" % (int(old or 0) + value)) or 0) + value
 
     def compare_set(self, key: str, expected_value: Text, desired_value: Text) -> bytes:

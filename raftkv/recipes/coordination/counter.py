@@ -7,7 +7,6 @@ changed the number first, the change is retried with the new number.
 from __future__ import annotations
 
 import asyncio
-import warnings
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import cached_property
@@ -18,6 +17,7 @@ from raftkv.client import (
     AsyncClient,
     Branches,
     ConditionFailed,
+    ConfigError,
     Duration,
     Get,
     Guards,
@@ -93,6 +93,7 @@ class Counter(Named):
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
                 (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.
+            ConfigError: `amount` has a fraction.
             LockLost: a lock that guards the change is no longer held. Nothing was changed.
             DeadlineExceeded: every attempt conflicted with another change, and time ran out. Nothing was changed.
             OutcomeUnknown: the number may have been changed, as in `AsyncClient.put`.
@@ -100,7 +101,7 @@ class Counter(Named):
         """
         if timeout is not None:
             timeout = check_seconds("timeout", timeout, allow_zero=True)
-        amount = self._whole(amount)
+        amount = _whole("amount", amount)
         deadline = Deadline(timeout)
         subject = f"counter {self._name!r}"
         text = f"{subject}: timed out due to concurrent updates"
@@ -132,8 +133,8 @@ class Counter(Named):
                     current_item = await self._read(deadline)
 
     async def set(self, value: int, *, guards: Guards = DEFAULT, timeout: TimeoutArg = DEFAULT) -> None:
-        """Set the number unconditionally. It raises the same errors as `AsyncClient.put`."""
-        await self._client.put(self._key, str(self._whole(value)), guards=guards, timeout=timeout)
+        """Set the number unconditionally. Raise ConfigError for a fraction, and the errors of `AsyncClient.put`."""
+        await self._client.put(self._key, str(_whole("value", value)), guards=guards, timeout=timeout)
 
     # This is no attribute from `__init__`, because a counter that an earlier release has pickled would lack it.
     @cached_property
@@ -154,17 +155,6 @@ class Counter(Named):
                 yield
             finally:
                 self._mutex.release()
-
-    def _whole(self, number: int) -> int:
-        """Convert `number` to an int, with a warning if that cuts off a fraction.
-
-        A stored value such as "1.0" would make the counter unreadable.
-        """
-        whole = int(number)
-        if isinstance(number, Number) and whole != number:
-            text = f"raftkv counter {self._name!r} holds whole numbers, so a fraction is cut off"
-            warnings.warn(text, RuntimeWarning, stacklevel=3)
-        return whole
 
     def _parse_number(self, item: KeyValue | None) -> int:
         if item is None:
@@ -187,3 +177,11 @@ class Counter(Named):
         error.key = self._key
         error.current = item
         return error
+
+
+def _whole(field: str, number: int) -> int:
+    """Convert `number` to an int, because a stored "1.0" would be unreadable. Raise ConfigError for a fraction."""
+    whole = int(number)
+    if isinstance(number, Number) and whole != number:
+        raise ConfigError(field, f"{number} is not a whole number; round it, or count in a smaller unit")
+    return whole

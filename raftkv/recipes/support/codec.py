@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import warnings
 from functools import partial
 from types import GenericAlias
 from typing import Any, Final, Protocol
@@ -52,9 +51,9 @@ def encode(codec: Codec, value: object, label: str) -> bytes:
 
 
 def dumps_readably(codec: Codec, value: object, label: str) -> bytes:
-    """Serialize `value`, and raise ValueError if `codec` cannot decode the result.
+    """Serialize `value`, and raise ValueError if `codec` cannot decode the result, or would lose an item of a dict.
 
-    Without this check, the recipe would store a value that none of its users could read.
+    Without the first check, the recipe would store a value that none of its users could read.
     """
     data = to_bytes(codec.dumps(value), label)
     if codec is json:
@@ -105,5 +104,4 @@ def check_decodable(kind: Any) -> list[Any]:
 
 def _check_keys(label: str, pairs: list[tuple[str, object]]) -> None:
     if len(dict(pairs)) < len(pairs):
-        text = f"raftkv: {label} has a dict with several keys that are the same in JSON; readers get only the last"
-        warnings.warn(text, RuntimeWarning, stacklevel=1)
+        raise ValueError(f"{label} has a dict with several keys that are the same in JSON; use keys of one type")

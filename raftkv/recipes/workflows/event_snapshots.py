@@ -56,14 +56,20 @@ class SnapshotStore:
         return b"%s/%s/" % (self._key(b"parts", name, version), token)
 
     def encode(self, state: object) -> bytes:
-        """Serialize `state` for `save`. Raise ConfigError if a round trip through `json` would change it."""
+        """Serialize `state` for `save`. Raise ConfigError if plain JSON would change it.
+
+        With a `Json` codec, a tuple only causes a warning, because the list that replaces it has all its items.
+        """
         data = dumps_readably(self._codec, state, "state")
         is_untyped = self._codec is json or (isinstance(self._codec, Json) and self._codec._type is Any)
-        if is_untyped and json.loads(data) != state:
-            problem = "JSON would change the value (tuples or non-string keys); use another codec"
-            if self._codec is json:
-                raise ConfigError("state", problem)
-            warnings.warn(f"raftkv: state: {problem}", RuntimeWarning, stacklevel=3)
+        if is_untyped and (read := json.loads(data)) != state:
+            if self._codec is json or read != _with_lists_for_tuples(state):
+                raise ConfigError(
+                    "state",
+                    "JSON would change the value (tuples, non-string keys or other classes); "
+                    "convert it to dicts and lists, or use another codec",
+                )
+            warnings.warn("raftkv: state: its tuples will be read back as lists", RuntimeWarning, stacklevel=3)
         return data
 
     def decode(self, data: bytes) -> Any:
@@ -120,3 +126,12 @@ class SnapshotStore:
         )
         published = Key(deletes[0].key, deletes[0].end)
         await overwrite(self._client, [published], deletes, partial(commit_with_retries, self._client))
+
+
+def _with_lists_for_tuples(value: Any) -> Any:
+    """Return `value` with a list in place of each tuple. A named tuple stays, because a list would lack its names."""
+    if isinstance(value, dict):
+        return {key: _with_lists_for_tuples(item) for key, item in value.items()}
+    if isinstance(value, list) or type(value) is tuple:
+        return [_with_lists_for_tuples(item) for item in value]
+    return value

@@ -458,3 +458,12 @@ next(events)
     ended = subprocess.run([sys.executable, "-c", program, endpoint], capture_output=True, text=True, timeout=100)
     assert ended.returncode == 0
     assert ended.stderr == ""
+
+
+def test_a_lease_of_the_sdk_is_refused_before_its_grant(etcd):
+    lease = etcd.sdk.lease(60)
+    with pytest.raises(ValueError, match="had not been granted"):
+        etcd.put("k", "v", lease=lease)
+    with pytest.raises(ValueError, match="had not been granted"):
+        etcd.transaction([], [etcd.transactions.put("k", "v", lease=lease.id)], [])
+    assert etcd.get("k") == (None, None)

@@ -86,6 +86,8 @@ def case_the_store_answers_like_tcpstore():
         ]  # fmt: skip
 
     expected = answers(dist.TCPStore("127.0.0.1", 0, is_master=True))
+    with raises(ValueError, "not a whole number"):
+        Store("fraction/").add("n", 0.5)
     # Through a PrefixStore, the calls come from C++, and nothing here refers to the Python object.
     for store in (Store("direct/"), dist.PrefixStore("p", Store("wrapped/"))):
         assert answers(store) == expected

@@ -15,6 +15,7 @@ import linecache
 import pickle
 import re
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -84,19 +85,29 @@ WRITES_WITH_LEASE = [
     lambda client, id: client.put("k", "v", lease=id, if_absent=True),
     lambda client, id: client.put_json("k", 1, lease=id),
     lambda client, id: client.txn().then(Put("k", "v", id)).commit(),
+    lambda client, id: client.txn().when(Key("k").lease == id).then(Put("k", "v")).commit(),
     lambda client, id: (blocking if isinstance(client, Client) else recipes).Barrier(client, "b").close(lease=id),
 ]
 
 
 @pytest.mark.parametrize("write", WRITES_WITH_LEASE)
-async def test_the_id_of_an_ungranted_lease_warns_at_the_line_that_read_it(client: AsyncClient, sync, write) -> None:
-    """`lease(2)` grants nothing until it is entered, so its `id` is 0, and a write with it would never expire."""
-    with pytest.warns(RuntimeWarning, match="has not been granted") as caught:
+async def test_a_write_with_the_id_of_an_ungranted_lease_is_refused(client: AsyncClient, sync, write) -> None:
+    """`lease(2)` grants nothing until it is entered, so its `id` is 0, and a key with that lease would never expire."""
+    with pytest.raises(ConfigError, match="had not been granted"):
         write(sync, sync.lease(2).id)
-    sync.delete("", prefix=True)
-    with pytest.warns(RuntimeWarning, match="has not been granted") as caught_async:
+    with pytest.raises(ConfigError, match="had not been granted"):
         await write(client, client.lease(2).id)
-    assert [".lease(2).id" in line for line in lines_of([*caught, *caught_async])] == [True, True]
+    # The id is also recognized after it has been sent to another process.
+    with pytest.raises(ConfigError, match="had not been granted"):
+        write(sync, pickle.loads(pickle.dumps(sync.lease(2).id)))
+    assert sync.range("", prefix=True).count == 0
+
+
+@pytest.mark.parametrize("write", WRITES_WITH_LEASE)
+def test_a_plain_zero_means_no_lease(sync, write) -> None:
+    sync.put("without a lease", "v")
+    write(sync, sync.get("without a lease").lease)
+    assert [item.lease for item in sync.range("", prefix=True)] == [0, 0]
 
 
 def test_the_id_of_an_ungranted_lease_is_otherwise_a_plain_zero(sync) -> None:
@@ -254,12 +265,14 @@ def test_nothing_tells_a_blocking_caller_to_await() -> None:
                 assert not re.search(r"\bawait \w+[.(]|async (with|for)", inspect.getdoc(member) or ""), member
 
 
-def test_a_float_does_not_break_a_counter(sync) -> None:
+def test_a_counter_takes_a_whole_float_and_refuses_a_fraction(sync) -> None:
     counter = blocking.Counter(sync, "c")
-    # A whole float adds 2 silently, and 1.5 adds 1 with a warning.
+    counter.set(Decimal("1.0"))
     counter.add(6 / 3)
-    with pytest.warns(RuntimeWarning, match="a fraction is cut off"):
+    with pytest.raises(ConfigError, match=r"amount: 1\.5 is not a whole number"):
         counter.add(1.5)
+    with pytest.raises(ConfigError, match=r"value: 0\.25 is not a whole number"):
+        counter.set(Decimal("0.25"))
     assert counter.value() == 3
 
 

@@ -1,4 +1,4 @@
-"""The SDK and the recipes lose nothing silently: a value reads back as it was written, or a warning says why not.
+"""The SDK and the recipes lose nothing silently: a value is stored whole or refused, and a change causes a warning.
 
 The first tests cover the codec `Json`. `Json()` encodes any value, and `Json(T)` also decodes it as a `T`. Later tests
 cover stored answers and events, decorators that would not protect their function, and `timeout=0`. `make()` returns a
@@ -8,19 +8,22 @@ failure.
 
 import asyncio
 import contextlib
+import enum
 import functools
+import json
 import math
+import re
 from collections import deque
 from dataclasses import dataclass
 from datetime import date
-from typing import Any
+from typing import Annotated, Any
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
 
-from raftkv import ConditionFailed, ConfigError, DeadlineExceeded, Json, LockTimeout, recipes
+from raftkv import ConditionFailed, ConfigError, DeadlineExceeded, InvalidRequest, Json, LockTimeout, Put, recipes
 
 
 @dataclass
@@ -83,20 +86,106 @@ def test_a_masked_secret_and_infinity_in_a_typed_field_are_refused(value, typed)
     assert "sesame" not in str(caught.value)
 
 
+class Limit(enum.Enum):
+    NONE = math.inf
+
+
+class Pet(pydantic.BaseModel):
+    pet_name: str = pydantic.Field("Rex", alias="petName")
+
+
+class Dog(Pet):
+    breed: str = "collie"
+
+
+@dataclass
+class Refund(Receipt):
+    reason: str = "broken"
+
+
+def model_with(kind, value):
+    """Return a pydantic model whose only field, `field`, is declared as `kind` and holds `value`."""
+    return pydantic.create_model("Model", field=(kind, ...))(field=value)
+
+
+@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize(
+    ("value", "error"),
+    [
+        (math.nan, "value is nan"),
+        ({"loss": math.nan}, "value['loss'] is nan"),
+        ([None, -math.inf], "value[1] is -inf"),
+        (Receipt(math.nan), "value.cents is nan"),
+        (Receipt(1, [math.inf]), "value.note[0] is inf"),
+        (Limit.NONE, "value is inf"),
+        (model_with(float, math.nan), "value.field is nan"),
+        (model_with(Any, [None, math.nan]), "value.field[1] is nan"),
+        ({1: "a", "1": "b"}, "value has several keys that are the same"),
+        (model_with(dict, {1: "a", "1": "b"}), "value.field has several keys that are the same"),
+        (model_with(Pet, Dog()), "Model.field would lose the fields that Dog adds to Pet"),
+        (model_with(pydantic.BaseModel, Dog()), "Model.field would lose the fields that Dog adds to BaseModel"),
+        (model_with(dict[str, list[Pet]], {"a": [Pet(), Dog()]}), "Model.field['a'][1] would lose"),
+        (model_with(Receipt, Refund(1)), "would lose the fields that Refund adds to Receipt"),
+        (pydantic.RootModel[list[Pet]]([Dog()]), "[0] would lose"),
+    ],
+)
+def test_a_value_is_refused_if_its_json_would_lack_a_part(value, error, typed):
+    with pytest.raises(ValueError, match=re.escape(error)):
+        (Json(type(value)) if typed else Json()).dumps(value)
+
+
+def as_texts(numbers):
+    return [None if number is None else str(number) for number in numbers]
+
+
+class Puppy(Pet):
+    """A subclass that adds no stored field."""
+
+    mood: str = pydantic.Field("sleepy", exclude=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "stored"),
+    [
+        (Annotated[list[float | None], pydantic.PlainSerializer(as_texts)], [None, math.nan], [None, "nan"]),
+        (
+            Annotated[list[float | None], pydantic.PlainSerializer(as_texts, when_used="json")],
+            [None, math.inf],
+            [None, "inf"],
+        ),
+        (Annotated[float, pydantic.PlainSerializer(lambda _: None)], math.nan, None),
+        (Annotated[dict, pydantic.PlainSerializer(lambda d: [*d.items()])], {1: 2, "1": 3}, [[1, 2], ["1", 3]]),
+        (dict, {1: "a", "2": "b"}, {"1": "a", "2": "b"}),
+        (
+            list[pydantic.SerializeAsAny[Pet]],
+            [Pet(), Dog()],
+            [{"petName": "Rex"}, {"petName": "Rex", "breed": "collie"}],
+        ),
+        (Pet | Dog, Dog(), {"petName": "Rex", "breed": "collie"}),
+        (Pet, Puppy(), {"petName": "Rex"}),
+        (Annotated[Dog, pydantic.PlainSerializer(lambda dog: {"id": 7})], Dog(), {"id": 7}),
+    ],
+)
+def test_a_model_may_store_such_a_part_in_its_own_way(kind, value, stored):
+    assert json.loads(Json().dumps(model_with(kind, value))) == {"field": stored}
+
+
+def test_a_validator_may_change_a_value():
+    tagged = model_with(Annotated[str, pydantic.AfterValidator(lambda text: text + "!")], "a")
+    with pytest.warns(RuntimeWarning, match="another value"):
+        assert Json(type(tagged)).dumps(tagged) == b'{"field":"a!"}'
+
+
 @pytest.mark.parametrize(
     ("kind", "value", "stored", "warning"),
     [
-        (Any, {"loss": math.nan}, b'{"loss":null}', r"value\[...\] is nan"),
-        (Any, [math.inf], b"[null]", "is inf"),
-        (Any, Receipt(math.nan), b'{"cents":null,"note":null}', "value.cents is nan"),
-        (Receipt, Receipt(1, [math.inf]), b'{"cents":1,"note":[null]}', "value.note"),
-        (Any, {1: "a", "1": "b"}, b'{"1":"a","1":"b"}', "several keys"),
+        (Receipt, Refund(1), b'{"cents":1,"note":null,"reason":"broken"}', "would be read back as Receipt"),
         (Receipt, Receipt(1, date.min), b'{"cents":1,"note":"0001-01-01"}', "would be read back as str"),
         (Receipt, {"cents": 1, "tip": 2}, b'{"cents":1,"tip":2}', "not a field"),
         (Receipt, "text", b'"text"', "cannot be read"),
     ],
 )
-def test_other_losses_are_stored_with_a_warning(kind, value, stored, warning):
+def test_a_value_that_is_stored_whole_but_read_differently_causes_a_warning(kind, value, stored, warning):
     """`Json(kind)` encodes `value` as `stored`, which reads back differently, and says so in `warning`."""
     with pytest.warns(RuntimeWarning, match=warning):
         assert Json(kind).dumps(value) == stored
@@ -177,8 +266,64 @@ def test_the_search_for_losses_refuses_nothing_by_accident(create):
 def test_a_loss_is_found_at_any_depth_and_under_any_serializer():
     chain = functools.reduce(lambda rest, _: Receipt(1, rest), range(60), math.nan)
     for value in chain, Versioned(value=math.nan):
-        with pytest.warns(RuntimeWarning, match="is nan"):
-            assert b"null" in Json().dumps(value)
+        with pytest.raises(ValueError, match="is nan"):
+            Json().dumps(value)
+
+
+async def test_a_lossy_write_changes_nothing(make, store):
+    client = make()
+    with pytest.raises(ValueError, match="is nan"):
+        await client.put_json("k", {"loss": math.nan}, ttl=30)
+    with pytest.raises(ValueError, match="is inf"):
+        await recipes.EventLog(client, "log", codec=Json()).append({"limit": math.inf})
+    with pytest.raises(ValueError, match="several keys"):
+        await recipes.EventLog(client, "log").append({1: "a", "1": "b"})
+    for state in {7: "a key that would become text"}, Receipt(1), {"tags": {"a set"}}:
+        with pytest.raises(ConfigError, match="JSON would change the value"):
+            await recipes.EventLog(client, "log", codec=Json()).save_snapshot("at", recipes.LogState(0, state))
+    assert store.items == {}
+    assert await client.leases() == ()
+
+
+async def test_the_default_codec_of_a_recipe_keeps_nan_and_infinity(make):
+    """The module `json` writes them as `NaN` and `Infinity`, and reads them back, so nothing is lost."""
+    log = recipes.EventLog(make(), "log")
+    await log.append([math.nan, math.inf])
+    [event] = await drain(log.read())
+    assert math.isnan(event.data[0])
+    assert event.data[1] == math.inf
+
+
+@pytest.mark.parametrize("answer", [Receipt(math.nan), {1: "a", "1": "b"}])
+async def test_once_does_not_repeat_a_function_whose_answer_would_lose_a_part(make, answer):
+    client = make()
+    runs = []
+
+    @recipes.once(client, key="id", name="pay")
+    async def pay(id):
+        runs.append(id)
+        recipes.current_attempt().write(Put("paid", "yes"))
+        return answer
+
+    for _ in range(2):
+        with pytest.raises(InvalidRequest) as caught:
+            await pay(1)
+        assert caught.value.code == "ANSWER_NOT_STORED"
+    assert runs == [1]
+    assert (await client.get("paid")).text == "yes"
+
+
+async def test_a_saga_whose_result_would_lose_a_part_waits_for_an_operator(make):
+    runs = []
+
+    async def count(step):
+        runs.append("count")
+        return {1: "a", "1": "b"}
+
+    state = await recipes.Saga(make(), "orders", [recipes.Step(count)]).run("17", {})
+    assert state.status == "stuck"
+    assert "several keys" in state.history[-1].detail
+    assert runs == ["count"]
 
 
 async def test_recipes_store_what_their_codec_can_read(make):
@@ -189,13 +334,7 @@ async def test_recipes_store_what_their_codec_can_read(make):
     async def pay(id):
         return Receipt(1, UUID(int=id))
 
-    @recipes.once(client, key="id", name="count")
-    async def count(id):
-        return {1: "a", "1": "b"}
-
     assert await pay(7) == await pay(7) == {"cents": 1, "note": str(UUID(int=7))}
-    with pytest.warns(RuntimeWarning, match="several keys"):
-        assert await count(1) == {"1": "b"}
     log = recipes.EventLog(client, "moves", codec=Json())
     with pytest.warns(RuntimeWarning, match="tuples"):
         await log.save_snapshot("at", recipes.LogState(0, (1, 2)))
