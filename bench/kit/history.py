@@ -127,7 +127,7 @@ async def old_cluster(parent: Path, options: Options) -> AsyncIterator[tuple[Asy
             await settle(cluster)
         complete.touch()
     async with started(directory, options) as (cluster, client):
-        await share_out(client.revoke_lease, await client.leases(), 8)
+        await share_out(lambda lease: client.revoke_lease(lease, force=True), await client.leases(), 8)
         for quota in await client.quotas.list():
             await client.quotas.delete(quota.prefix)
         await client.delete("", prefix=True)

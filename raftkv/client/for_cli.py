@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
     from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION
     from raftkv.client.coordination.queue_keys import observe_holder
+    from raftkv.client.coordination.shared_lease_check import refuse_if_shared
     from raftkv.client.coordination.watch import WATCH_ID, Watch, WatchStream
     from raftkv.client.errors import (
         AuthError,
@@ -88,6 +89,7 @@ _NAMES_BY_MODULE: Final = {
     "connections.tls": ("TLS",),
     "coordination.keepalive": ("RENEW_INTERVAL_FRACTION", "RENEW_TIMEOUT_FRACTION"),
     "coordination.queue_keys": ("observe_holder",),
+    "coordination.shared_lease_check": ("refuse_if_shared",),
     "coordination.watch": ("WATCH_ID", "Watch", "WatchStream"),
     "errors": (
         "AuthError",

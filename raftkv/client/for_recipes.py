@@ -22,7 +22,7 @@ from raftkv.client.coordination import expiry
 from raftkv.client.coordination.acquisition import Acquisition
 from raftkv.client.coordination.base_lock import BaseLock, body_of, guard_work_by, is_known_lost
 from raftkv.client.coordination.expiry import SharedLease
-from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.coordination.lease import check_ttl, grant_shared_for
 from raftkv.client.coordination.lease_scope import LeaseScope
 from raftkv.client.coordination.lock import lock_queue
 from raftkv.client.coordination.loss import KEY_GONE, KEY_GONE_REASON, Loss, LossCause
@@ -66,6 +66,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "body_of",
     "clock",
     "expiry",
+    "grant_shared_for",
     "guard_work_by",
     "is_closing",
     "is_known_lost",

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from raftkv.client import AsyncClient, RaftkvError
+from raftkv.common.shared_lease_ids import has_shared_mark
 from raftkv.dashboard.keys import as_text
 from raftkv.dashboard.lock_holders import READ_TIMEOUT_S, REUSE_S, Row, read_holders
 from raftkv.dashboard.node_feed import dashboard_time
@@ -44,7 +45,10 @@ class LeaseDescriber:
         self._recent: dict[_Read, tuple[float, Any]] = {}
 
     async def describe(self, client: AsyncClient, leases: list[Row]) -> list[Row]:
-        """Return the lease rows, each with an added "holdings" list of the locks and recipes that use the lease."""
+        """Return the lease rows, each with an added "holdings" list of the locks and recipes that use the lease.
+
+        The added "isShared" says whether the SDK has granted the lease for many unrelated keys with a TTL.
+        """
         holdings = {
             lease["id"]: [_holding(bytes.fromhex(key), lease["id"].encode()) for key in lease["keyIds"]]
             for lease in leases
@@ -56,7 +60,14 @@ class LeaseDescriber:
         results = await asyncio.gather(*(_attempt(client, read) for read in missing))
         until = started + max(REUSE_S, REUSE_FACTOR * min(1.0, dashboard_time() - started))
         self._recent |= {read: (until, result) for read, result in zip(missing, results, strict=True)}
-        return [{**lease, "holdings": self._rows(holdings[lease["id"]], lease["id"])} for lease in leases]
+        return [
+            {
+                **lease,
+                "holdings": self._rows(holdings[lease["id"]], lease["id"]),
+                "isShared": has_shared_mark(int(lease["id"], 16)),
+            }
+            for lease in leases
+        ]
 
     def _rows(self, holdings: list[_Holding], lease_id: str) -> list[Row]:
         rows: list[Row] = []

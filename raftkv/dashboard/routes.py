@@ -63,7 +63,7 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
             lease_id = int(body["lease"], 16)
         except TypeError, ValueError:
             raise ValueError("lease: must be a lease ID in hex") from None
-        await live.client.revoke_lease(lease_id)
+        await live.client.revoke_lease(lease_id, force=body.get("force") is True)
         return {}
 
     async def follow_cluster(_: Request) -> Response:

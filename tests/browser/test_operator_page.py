@@ -430,6 +430,23 @@ def test_a_holder_is_named_by_host_and_pid_and_its_lease_can_be_revoked(page: Pa
     until(lambda: lease not in watched.client.leases())
 
 
+def test_a_shared_lease_is_revoked_only_after_a_second_confirmation(page: Page, watched: WatchedCluster) -> None:
+    watched.client.put("sessions/17", "token", ttl=3600)
+    lease = watched.client.get("sessions/17").lease
+    page.get_by_role("link", name="Leases").click()
+    for answer in ("Cancel", "Revoke the lease"):
+        assert watched.client.get("sessions/17") is not None
+        click(page, f"Revoke lease {lease:x}")
+        expect(page.get_by_role("dialog")).to_contain_text("delete the key instead")
+        # The box is empty again in the second round.
+        expect(page.get_by_role("button", name="Revoke the lease")).to_be_disabled()
+        page.get_by_label("Delete all of its keys").check()
+        page.screenshot(path="/tmp/w/b-shot.png")
+        click(page, answer)
+        expect(page.get_by_role("dialog")).to_have_count(0)
+    assert watched.client.get("sessions/17") is None
+
+
 def test_a_member_shows_its_version_size_memory_and_certificates(page: Page) -> None:
     with LocalCluster(1, tls=True, arguments=["--quota-backend-bytes", str(64 << 20)]) as cluster:
         variables = cluster.layout.client_environment()

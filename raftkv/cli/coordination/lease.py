@@ -74,13 +74,19 @@ def grant(settings: Settings, ttl: float) -> None:
 
 @lease.command()
 @click.argument("lease_id", metavar="LEASE", type=LeaseId())
+@click.option("--force", is_flag=True, help="Also revoke a shared lease, which deletes all keys that share it.")
 @client_command
-def revoke(settings: Settings, lease_id: int) -> None:
-    """Revoke a lease and delete its keys."""
+def revoke(settings: Settings, lease_id: int, force: bool) -> None:
+    """Revoke a lease and delete its keys.
+
+    Keys that the SDK writes with a TTL share their leases. Such a lease is refused, so delete the key instead.
+    """
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client.for_cli import RoutingPurpose, methods
+    from raftkv.client.for_cli import RoutingPurpose, methods, refuse_if_shared
 
+    if not force:
+        refuse_if_shared(lease_id, "revoke", "--force")
     response = call_cluster(
         settings, methods.LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), RoutingPurpose.WRITE
     )
@@ -96,15 +102,21 @@ def revoke(settings: Settings, lease_id: int) -> None:
 @lease.command("keep-alive")
 @click.argument("lease_id", metavar="LEASE", type=LeaseId())
 @click.option("--once", is_flag=True, help="Renew the lease once and exit.")
+@click.option("--force", is_flag=True, help="Also renew a shared lease, which extends all keys that share it.")
 @client_command
-def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
+def keep_alive(settings: Settings, lease_id: int, once: bool, force: bool) -> int:
     """Keep a lease alive until Ctrl-C.
 
     Renews the lease every TTL/3, through any available node. Exits with code 1 if the lease expires or is revoked.
     Ctrl-C does not revoke the lease, but leaves it to expire.
+
+    Keys that the SDK writes with a TTL share their leases. Such a lease is refused, so put the key again instead.
     """
     from raftkv.cli.coordination.lease_renewal import renewals
+    from raftkv.client.for_cli import refuse_if_shared
 
+    if not force:
+        refuse_if_shared(lease_id, "renew", "--force")
     responses = renewals(settings, lease_id)
     click.get_current_context().call_on_close(responses.close)
     for response in responses:

@@ -241,23 +241,26 @@ class Etcd3Client(WatchCalls):
         return Lease(grant.id, math.ceil(grant.ttl_s), self)
 
     @translated()
-    def revoke_lease(self, lease_id: int) -> None:
-        """Revoke a lease and delete its keys."""
-        self.sdk.revoke_lease(lease_id)
+    def revoke_lease(self, lease_id: int, *, force: bool = False) -> None:
+        """Revoke a lease and delete its keys. A lease that the SDK's `put(ttl=...)` shares among keys needs `force`."""
+        self.sdk.revoke_lease(lease_id, force=force)
 
     @translated()
-    def refresh_lease(self, lease_id: int) -> Iterator[etcdrpc.LeaseKeepAliveResponse]:
-        """Restart a lease's TTL. Return an iterator with one response, whose `TTL` is 0 if the lease does not exist."""
-        ttl = self.sdk.loop_thread.run(self._refresh(lease_id))
+    def refresh_lease(self, lease_id: int, *, force: bool = False) -> Iterator[etcdrpc.LeaseKeepAliveResponse]:
+        """Restart a lease's TTL. Return an iterator with one response, whose `TTL` is 0 if the lease does not exist.
+
+        `force` is as in `revoke_lease`.
+        """
+        ttl = self.sdk.loop_thread.run(self._refresh(lease_id, force))
         return (response for response in [etcdrpc.LeaseKeepAliveResponse(lease_id, ttl)])
 
-    async def _refresh(self, lease_id: int) -> int:
+    async def _refresh(self, lease_id: int, force: bool) -> int:
         # Refreshes of one lease run one at a time, because the SDK client tracks only one `Lease` object per lease ID.
         # `keep_alive` renews the lease and takes it over, and `let_run_out` gives it up again. The second call must
         # follow at once, because closing the client in between would revoke the lease.
         async with self._refreshing.setdefault(lease_id, asyncio.Lock()):
             try:
-                lease = await self.sdk.async_client.keep_alive(lease_id)
+                lease = await self.sdk.async_client.keep_alive(lease_id, force=force)
             except raftkv.LeaseNotFound:
                 return 0
             lease.let_run_out()

@@ -33,13 +33,13 @@ class Lease:
         # A lease without a client can only be used for its ID.
         self.etcd_client = cast("Etcd3Client", etcd_client)
 
-    def revoke(self) -> None:
-        """Revoke the lease and delete its keys."""
-        self.etcd_client.revoke_lease(self.id)
+    def revoke(self, *, force: bool = False) -> None:
+        """Revoke the lease and delete its keys. `force` is as in `Etcd3Client.revoke_lease`."""
+        self.etcd_client.revoke_lease(self.id, force=force)
 
-    def refresh(self) -> list[LeaseKeepAliveResponse]:
+    def refresh(self, *, force: bool = False) -> list[LeaseKeepAliveResponse]:
         """Restart the lease's TTL. Return a list with one response, whose `TTL` is 0 if the lease no longer exists."""
-        return list(self.etcd_client.refresh_lease(self.id))
+        return list(self.etcd_client.refresh_lease(self.id, force=force))
 
     @property
     def remaining_ttl(self) -> int:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.client import DEFAULT, AsyncClient, Closed, Duration, Lease, LeaseLost
-from raftkv.client.for_recipes import SharedLease, check_ttl, expiry, keep_while_blocked
+from raftkv.client.for_recipes import SharedLease, check_ttl, expiry, grant_shared_for, keep_while_blocked
 from raftkv.common.shield import shield
 from raftkv.recipes.support.background import BackgroundTasks
 
@@ -146,5 +146,5 @@ class RetentionLeases:
         if self._leases is None:
             return await write(NO_LEASE)
         timeout = DEFAULT if timeout_s is None else timeout_s
-        grant = partial(self._client.grant_lease, never_renewed=True, timeout=timeout)
+        grant = partial(grant_shared_for, self._client, timeout=timeout)
         return await self._leases.write(grant, write, timeout_s)

@@ -109,6 +109,18 @@ def test_a_lease_from_grant_to_revoke(terminal: Terminal, client: Client) -> Non
     assert terminal.call("lease", "timetolive", id_) == f"lease {id_} already expired\n"
 
 
+def test_a_shared_lease_is_revoked_or_renewed_only_with_force(terminal: Terminal, client: Client) -> None:
+    client.put("shared/1", "token", ttl=3600)
+    client.put("shared/2", "token", ttl=3600)
+    id_ = f"{client.get('shared/1').lease:x}"
+    assert "Delete the key instead, or use --force" in terminal.call("lease", "revoke", id_, code=1)
+    assert "Put the key again" in terminal.call("lease", "keep-alive", id_, "--once", code=1)
+    assert client.range("shared/", prefix=True).count == 2
+    assert "keepalived" in terminal.call("lease", "keep-alive", id_, "--once", "--force")
+    assert terminal.call("lease", "revoke", id_, "--force") == f"lease {id_} revoked\n"
+    assert client.range("shared/", prefix=True).count == 0
+
+
 @pytest.mark.failover
 def test_keep_alive_outlives_the_leader_and_ends_with_the_lease(
     terminal: Terminal, client: Client, raftkv_cluster: LocalCluster

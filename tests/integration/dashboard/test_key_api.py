@@ -146,6 +146,19 @@ def test_every_write_needs_the_flag_the_token_the_origin_and_the_right(
         assert client.get("guarded") is None
 
 
+def test_a_shared_lease_is_revoked_only_by_force(api: Api, client: Client) -> None:
+    client.put("session", "token", ttl=3600)
+    lease = f"{client.get('session').lease:x}"
+    assert [row["isShared"] for row in api.get("leases")["leases"] if row["id"] == lease] == [True]
+    for body in {}, {"force": False}, {"force": "false"}:
+        refusal = api.post("revoke", lease=lease, **body)
+        assert refusal["status"] == 400
+        assert "Delete the key instead" in refusal["error"]
+    assert client.get("session") is not None
+    assert api.post("revoke", lease=lease, force=True)["status"] == 200
+    assert client.get("session") is None
+
+
 def test_folders_equal_the_keys_grouped_at_slashes(api: Api, client: Client) -> None:
     """For random keys with odd bytes, the pages of each prefix equal a plain grouping of all keys at the next slash."""
     rng = random.Random(1)

@@ -467,3 +467,16 @@ def test_a_lease_of_the_sdk_is_refused_before_its_grant(etcd):
     with pytest.raises(ValueError, match="had not been granted"):
         etcd.transaction([], [etcd.transactions.put("k", "v", lease=lease.id)], [])
     assert etcd.get("k") == (None, None)
+
+
+def test_a_shared_lease_is_revoked_or_refreshed_only_by_force(etcd):
+    for key in "sessions/1", "sessions/2":
+        etcd.sdk.put(key, "token", ttl=3600)
+    lease = etcd3.Lease(etcd.get("sessions/1")[1].lease_id, 3600, etcd)
+    for call in lease.revoke, lease.refresh, lambda: etcd.revoke_lease(lease.id), lambda: etcd.refresh_lease(lease.id):
+        with refused("INVALID_ARGUMENT"):
+            call()
+    assert sorted(lease.keys) == [b"sessions/1", b"sessions/2"]
+    assert lease.refresh(force=True)[0].TTL >= 3600
+    lease.revoke(force=True)
+    assert etcd.get("sessions/2") == (None, None)

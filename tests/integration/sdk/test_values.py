@@ -31,7 +31,7 @@ def test_a_key_lives_for_its_ttl_and_overwriting_it_piles_up_no_leases(client):
     client.put("short", "v", ttl=timedelta(seconds=1))
     leases = {client.put("long", "v", ttl=3600, prev=True).previous for _ in range(20)} - {None}
     assert len({item.lease for item in leases}) == 1
-    client.revoke_lease(client.get("long").lease)
+    client.revoke_lease(client.get("long").lease, force=True)
     client.put_json("long", [1], ttl=3600, if_absent=True)
     assert 3600 <= client.lease_info(client.get("long").lease).granted_s <= 3672
     with pytest.raises(ConditionFailed):

@@ -74,7 +74,7 @@ export function Leases({ cluster, mayWrite }) {
         ${lease.keys.map((key) => html`<div class="data">${key}</div>`)}
         ${lease.keyCount > lease.keys.length && `and ${lease.keyCount === KEYS_COUNTED ? "at least " : ""}${number(lease.keyCount - lease.keys.length)} more`}
       </td>
-      ${mayWrite && html`<td class="number"><${Revoke} lease=${lease.id} effect="Its keys are deleted, and its locks are released." /></td>`}
+      ${mayWrite && html`<td class="number"><${Revoke} lease=${lease.id} isShared=${lease.isShared} effect="Its keys are deleted, and its locks are released." /></td>`}
     </tr>
   `;
   return html`
