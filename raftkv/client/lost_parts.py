@@ -132,7 +132,8 @@ def lost_subclass_fields(value: Any, plain: Any, path: str, to_plain: Callable[[
     pydantic dumps an object as the class that its field declares, even if the object is of a subclass.
     """
     parts: Iterable[tuple[str, Any, Any]] = ()
-    if (names := _stored_names(type(value))) is None:
+    kind: type = type(value)
+    if (names := _stored_names(kind)) is None:
         if isinstance(value, ARRAYS) and isinstance(plain, list) and len(value) == len(plain):
             pairs = enumerate(zip(value, plain, strict=True))
             parts = ((f"[{index}]", *pair) for index, pair in pairs if type(pair[1]) not in SCALARS)
@@ -143,7 +144,7 @@ def lost_subclass_fields(value: Any, plain: Any, path: str, to_plain: Callable[[
         parts = [("", value.root, plain)]
     elif isinstance(plain, dict):
         if len(plain) < len(names) and (base := _dumped_base(value, plain, to_plain)):
-            problem = f"would lose the fields that {type(value).__name__} adds to {base.__name__}"
+            problem = f"would lose the fields that {kind.__name__} adds to {base.__name__}"
             yield LostPart(path, f"{problem}; declare it with `SerializeAsAny`, or convert it to {base.__name__}")
         parts = [
             (f".{name}", getattr(value, name, None), plain[stored])

@@ -441,7 +441,6 @@ def test_a_shared_lease_is_revoked_only_after_a_second_confirmation(page: Page, 
         # The box is empty again in the second round.
         expect(page.get_by_role("button", name="Revoke the lease")).to_be_disabled()
         page.get_by_label("Delete all of its keys").check()
-        page.screenshot(path="/tmp/w/b-shot.png")
         click(page, answer)
         expect(page.get_by_role("dialog")).to_have_count(0)
     assert watched.client.get("sessions/17") is None

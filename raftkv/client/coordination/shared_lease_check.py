@@ -15,7 +15,7 @@ _REFUSALS: Final = {
 
 
 def refuse_if_shared(lease_id: int, action: Literal["revoke", "renew"], option: str = "force=True") -> None:
-    """Raise InvalidRequest if `lease_id` is that of a shared lease. The message names the `option` that overrides it."""
+    """Raise InvalidRequest if `lease_id` marks a shared lease. The message names the `option` that overrides this."""
     if has_shared_mark(operator.index(lease_id)):
         text = f"lease {lease_id:x} is shared by keys that were written with a TTL, so {_REFUSALS[action]}"
         raise InvalidRequest(f"{text}, or use {option} to {action} the lease anyway", code="SHARED_LEASE")

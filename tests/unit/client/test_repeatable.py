@@ -12,13 +12,15 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from raftkv._pb.lease_pb2 import LeaseGrantResponse
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.coordination.lease import grant
+from raftkv.client.coordination.lease import grant, grant_shared
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.errors import Closed, ConditionFailed, NoLeader, OutcomeUnknown, Unavailable
 from raftkv.client.methods import LEASE_REVOKE
 from raftkv.client.options import Timeout
+from raftkv.common.shared_lease_ids import has_shared_mark
 
 
 def context_with(*outcomes):
@@ -37,7 +39,11 @@ async def grant_with(*errors):
     await grant(context_with(*errors), 9, TimeoutBudget(Timeout(total=None)))
 
 
-@pytest.mark.parametrize("call_with", [revoke_with, grant_with])
+async def grant_shared_with(*errors):
+    await grant_shared(context_with(*errors), 9, TimeoutBudget(Timeout(total=None)))
+
+
+@pytest.mark.parametrize("call_with", [revoke_with, grant_with, grant_shared_with])
 async def test_a_failed_retry_leaves_the_outcome_unknown(call_with):
     with pytest.raises(NoLeader):
         await call_with(NoLeader("no quorum"))
@@ -65,6 +71,16 @@ async def test_a_granted_lease_whose_ttl_cannot_be_read_is_not_reported_as_unava
     lease_exists = ConditionFailed("exists", code="LEASE_EXISTS")
     with pytest.raises(OutcomeUnknown):
         await grant_with(OutcomeUnknown("no response"), lease_exists, NoLeader("no quorum"))
+
+
+async def test_a_repeated_grant_of_a_shared_lease_never_uses_an_existing_lease():
+    """That lease might be another client's. Each attempt has a new ID, with the mark of a shared lease."""
+    lease_exists = ConditionFailed("exists", code="LEASE_EXISTS")
+    context = context_with(OutcomeUnknown("no response"), lease_exists, LeaseGrantResponse(ID=7, TTL=9))
+    assert (await grant_shared(context, 9, TimeoutBudget(Timeout(total=None)))).id == 7
+    ids = {call.args[1].ID for call in context.call.call_args_list}
+    assert len(ids) == 3
+    assert all(map(has_shared_mark, ids))
 
 
 async def test_a_lock_that_loses_the_quorum_still_raises_unavailable(make_client, fake_etcd, monkeypatch):
