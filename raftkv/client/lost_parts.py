@@ -5,15 +5,13 @@ The resulting messages name fields and types, but never values, because a value 
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
-from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from raftkv.client.read_back import ARRAYS, SCALARS, fields_of
+from raftkv.client.read_back import ARRAYS, SCALARS, fields_of, stored_names
 
 # The asterisks that pydantic writes in place of a secret.
 _MASK: Final = b"*" * 10
@@ -133,7 +131,7 @@ def lost_subclass_fields(value: Any, plain: Any, path: str, to_plain: Callable[[
     """
     parts: Iterable[tuple[str, Any, Any]] = ()
     kind: type = type(value)
-    if (names := _stored_names(kind)) is None:
+    if (names := stored_names(kind)) is None:
         if isinstance(value, ARRAYS) and isinstance(plain, list) and len(value) == len(plain):
             pairs = enumerate(zip(value, plain, strict=True))
             parts = ((f"[{index}]", *pair) for index, pair in pairs if type(pair[1]) not in SCALARS)
@@ -158,7 +156,7 @@ def lost_subclass_fields(value: Any, plain: Any, path: str, to_plain: Callable[[
 def _dumped_base(record: Any, plain: dict[str, Any], to_plain: Callable[[Any], Any]) -> type | None:
     """Return the base class of `record` whose fields `plain` has, if `record` on its own would be stored with more."""
     for base in type(record).__mro__[1:]:
-        names = _stored_names(base)
+        names = stored_names(base)
         if names is not None and plain.keys() == set(names.values()):
             try:
                 own = to_plain(record)
@@ -167,15 +165,3 @@ def _dumped_base(record: Any, plain: dict[str, Any], to_plain: Callable[[Any], A
                 return base
             return base if isinstance(own, dict) and own.keys() > plain.keys() else None
     return None
-
-
-@lru_cache(maxsize=256)
-def _stored_names(kind: type) -> dict[str, str] | None:
-    """Map each stored field of a pydantic model or a dataclass to its key in JSON. Return None for another class."""
-    if hasattr(kind, "model_fields"):
-        return {
-            name: getattr(field, "serialization_alias", None) or name
-            for name, field in kind.model_fields.items()
-            if not getattr(field, "exclude", False)
-        }
-    return {field.name: field.name for field in dataclasses.fields(kind)} if dataclasses.is_dataclass(kind) else None

@@ -10,9 +10,10 @@ import math
 import re
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 SCALARS: Final = frozenset((str, int, float, bool, type(None)))
@@ -80,20 +81,31 @@ def _is_equivalent(written: Any, read: Any) -> bool:
 
 def fields_of(value: Any) -> dict[str, Any] | None:
     """Return the stored fields of a dataclass, a pydantic model, an attrs class or a msgspec struct; otherwise None."""
-    kind = type(value)
+    kind: type = type(value)
+    names: Iterable[str] | None = stored_names(kind)
     if hasattr(kind, "model_dump"):
         extra = getattr(value, "__pydantic_extra__", None) or {}
-        declared = getattr(kind, "model_fields", None)
         # `__dict__` may also hold the results of cached properties, which are not fields.
         present = getattr(value, "__dict__", {})
-        names = [name for name in declared or present if not (declared and getattr(declared[name], "exclude", False))]
-        return {name: present.get(name) for name in names} | extra
-    if dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    elif hasattr(kind, "__attrs_attrs__"):
+        return {name: present.get(name) for name in (present if names is None else names)} | extra
+    if names is not None:
+        return {name: getattr(value, name, None) for name in names}
+    if hasattr(kind, "__attrs_attrs__"):
         names = [field.name for field in kind.__attrs_attrs__ if not field.name.startswith("_")]
     elif hasattr(kind, "__struct_fields__"):
         names = kind.__struct_fields__
     else:
         return None
     return {name: getattr(value, name, None) for name in names}
+
+
+@lru_cache(maxsize=256)
+def stored_names(kind: type) -> dict[str, str] | None:
+    """Map each stored field of a pydantic model or a dataclass to its key in JSON. Return None for another class."""
+    if isinstance(fields := getattr(kind, "model_fields", None), dict):
+        return {
+            name: getattr(field, "serialization_alias", None) or name
+            for name, field in fields.items()
+            if not getattr(field, "exclude", False)
+        }
+    return {field.name: field.name for field in dataclasses.fields(kind)} if dataclasses.is_dataclass(kind) else None
