@@ -126,8 +126,12 @@ class Endpoint(Node):
         self.bypass_dialed_at = -math.inf
         # The connections in use for the watches and waits that this connection has no room for; see `overflow`.
         self.overflows: Final[list[Endpoint]] = []
-        # The watches and waits for locks that run on this very connection.
+        # The watches and waits for locks that run on this very channel, also on its draining connections.
         self.carried_calls: Final[dict[Cancellable, None]] = {}  # an ordered set
+        # The connection on which each of this endpoint's watches and waits runs.
+        self._carriers: Final[dict[Cancellable, Endpoint]] = {}
+        # The other open streams, which are those of sessions and lease renewals, each with its connection.
+        self._service_streams: Final[dict[Cancellable, Connection | None]] = {}
         # The reason why the channel could not connect. `fetch_connect_error` sets it.
         self.connect_error = ""
 
@@ -155,6 +159,15 @@ class Endpoint(Node):
     def is_ready(self) -> bool:
         """Return whether the channel is connected. This check takes only 0.1 µs."""
         return self._get_state() is READY
+
+    def may_be_draining(self) -> bool:
+        """Return whether the connection has just ended with a GOAWAY, so that its open calls go on.
+
+        grpc.aio does not reveal how a connection has ended, so there the answer is True for a broken one too.
+        """
+        if self._get_state() in (READY, SHUTDOWN):
+            return False
+        return not self.uses_builtin_rpc or cast("Channel", self.channel).has_ended_gracefully
 
     def is_silent(self) -> bool:
         """Return whether attempts to connect time out or are still pending, as opposed to being refused."""
@@ -206,7 +219,9 @@ class Endpoint(Node):
         start = sender._stub(sender.channel.stream_stream, method)
         call: grpc.aio.StreamStreamCall[RequestT, StreamedT] = start(metadata=tuple(metadata))
         if carrier is not None:
-            carrier.carried_calls[call] = None
+            self._carry(call, carrier)
+        else:
+            self._service_streams[call] = self.connection
         # A session stream does not rely on periodic probes, because it detects late responses with its own `Lateness`.
         self.open_streams[call] = method is not SESSION_STREAM
         return call
@@ -259,9 +274,13 @@ class Endpoint(Node):
             carrier: the connection that `Overflow.pick` has chosen.
         """
         call = carrier.unary(method)(request, metadata=tuple(metadata))
-        carrier.carried_calls[call] = None
+        self._carry(call, carrier)
         self.open_streams[call] = self.long_calls[call] = True
         return call
+
+    def _carry(self, call: Cancellable, carrier: Endpoint) -> None:
+        carrier.carried_calls[call] = None
+        self._carriers[call] = carrier
 
     def close_stream(self, call: Cancellable) -> None:
         """Cancel a call from `open_stream` or `open_call`.
@@ -270,8 +289,9 @@ class Endpoint(Node):
         """
         self.open_streams.pop(call, None)
         self.long_calls.pop(call, None)
-        for carrier in (self, *self.overflows):
-            carrier.carried_calls.pop(call, None)
+        self._service_streams.pop(call, None)
+        if (carrier := self._carriers.pop(call, None)) is not None:
+            del carrier.carried_calls[call]
         call.cancel()
 
     def cancel_streams(self, *, and_pinned: bool = False) -> None:
@@ -282,6 +302,13 @@ class Endpoint(Node):
         for calls in (self.open_streams, self.pinned_reads if and_pinned else {}):
             for call in tuple(calls):
                 calls[call] = False
+                call.cancel()
+
+    def cancel_draining_service_streams(self) -> None:
+        """Cancel the streams of sessions and renewals on draining connections, so that they move to the current one."""
+        for call, connection in tuple(self._service_streams.items()):
+            if connection is not None and connection is not self.connection:
+                self.open_streams[call] = False
                 call.cancel()
 
     def cancel_moved_reads(self) -> None:

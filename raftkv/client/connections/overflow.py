@@ -9,8 +9,10 @@ connection or an *overflow connection*. The endpoint's own connection keeps a fe
 
 One task owns each overflow connection, and `overflow_connection` has the steps of that task:
 
-    dialing --it reaches a node--> in use --it breaks, fails its probes or is idle, or the main one ends--> closed
-    dialing --the attempt fails, or the main connection ends--> closed
+    dialing --it reaches a node--> in use --it gets a GOAWAY or breaks--> draining --its last call ends--> closed
+    dialing --the attempt fails--> closed
+    in use --it fails its probes or is idle--> closed
+    any state --the endpoint's own connection breaks or is replaced, or its node stops--> closed
 
 An endpoint begins its next dial when a dial has succeeded, or else after `DIAL_INTERVAL_S`. It does not wait for a
 slow dial to fail, because a load balancer may have passed that one to a frozen node.
@@ -25,11 +27,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
+from raftkv.client.connections.draining import must_leave
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.members import MemberTracker
-from raftkv.client.connections.overflow_connection import connect, wait_until_useless
+from raftkv.client.connections.overflow_connection import connect, drain, wait_until_useless
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tasks import Tasks
+from raftkv.client.connections.view import ClusterView
 
 LOG: Final = logging.getLogger("raftkv")
 # The number of streams of an endpoint's own connection that lasting calls leave to sessions, renewals, reads and
@@ -38,6 +42,9 @@ RESERVED_STREAMS: Final = 8
 # grpc.aio does not reveal a connection's limit. At an address that may be a proxy, the client assumes this one, which
 # is HAProxy's default and the lowest that RFC 9113 recommends.
 ASSUMED_STREAMS_MAX: Final = 100
+# At an address that may be a proxy, a client's waiters behave as if a connection allowed at most this many calls. The
+# proxy's limit on calls to a node is shared by all clients, and operators size it by this number from the manual.
+CALL_BUDGET: Final = 100
 DIAL_INTERVAL_S: Final = 1.0
 # An error is logged after this many dials without a success, which is before the default timeout for opening a watch.
 # The client counts dials instead of seconds, so that a pause of this process does not look like a failure.
@@ -53,6 +60,7 @@ class OverflowPool(Protocol):
 
     tasks: Tasks
     members: MemberTracker
+    view: ClusterView[Endpoint]
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]: ...
@@ -64,7 +72,7 @@ class OverflowPool(Protocol):
 
 @dataclass(slots=True)
 class _Dials:
-    """The overflow connections that have been dialed since an endpoint's own connection began."""
+    """The overflow connections that have been dialed for an endpoint since they were last dropped."""
 
     # The connections that are not closed yet, each with the function that cancels its task.
     cancels: dict[Endpoint, Callable[[], None]] = field(default_factory=dict)
@@ -106,12 +114,26 @@ class Overflow:
 
         They leave some room on an endpoint's own connection, so that a few busy locks need no overflow connection.
         """
-        limits = [self._streams_max(each) for each in self._pool.endpoints if each.is_ready()]
-        streams_max = min(limits, default=ASSUMED_STREAMS_MAX)
+        limits = [self._calls_max(each) for each in self._pool.endpoints if each.is_ready()]
+        streams_max = min(limits, default=CALL_BUDGET)
         return max(streams_max - 2 * RESERVED_STREAMS, streams_max / 4)
 
     def drop(self, endpoint: Endpoint) -> None:
-        """Close the overflow connections of an endpoint whose own connection has ended, as they may be dead too."""
+        """Close the overflow connections of an endpoint whose own connection has ended, as they may be dead too.
+
+        After a GOAWAY, they stay open unless the node turns out to be stopping; see `draining`.
+        """
+        if endpoint.may_be_draining() and endpoint in self._pool.endpoints:
+            self._pool.tasks.spawn(partial(self._leave_if_stopping, endpoint), "draining")
+        else:
+            self._close_all(endpoint)
+
+    async def _leave_if_stopping(self, endpoint: Endpoint) -> None:
+        if await must_leave(self._pool.view, endpoint):
+            endpoint.cancel_streams()
+            self._close_all(endpoint)
+
+    def _close_all(self, endpoint: Endpoint) -> None:
         endpoint.overflows.clear()
         if (dials := self._dials.pop(endpoint, None)) is not None:
             for cancel in tuple(dials.cancels.values()):
@@ -126,6 +148,10 @@ class Overflow:
             if carrier.is_ready() and len(carrier.carried_calls) < max(1, self._streams_max(carrier) - 1):
                 return carrier
         return None
+
+    def _calls_max(self, endpoint: Endpoint) -> float:
+        budget = math.inf if self._pool.members.is_own_address(endpoint) else CALL_BUDGET
+        return min(self._streams_max(endpoint), budget)
 
     def _streams_max(self, carrier: Endpoint) -> float:
         if (connection := carrier.connection) is not None:
@@ -149,17 +175,24 @@ class Overflow:
         try:
             if failure := await connect(endpoint, carrier):
                 dials.failure = failure
-            # A cancellation by `drop` arrives one iteration of the event loop later.
+            # A cancellation by `_close_all` arrives one iteration of the event loop later.
             elif self._dials.get(endpoint) is dials:
                 dials.on_success()
-                endpoint.overflows.append(carrier)
-                self._pool.wake_waiters()
-                await wait_until_useless(endpoint, carrier)
+                if await self._use(endpoint, carrier):
+                    await drain(carrier)
         finally:
-            if carrier in endpoint.overflows:
-                endpoint.overflows.remove(carrier)
             # The owner of a cancelled call sends it again. If the channel failed the call instead, the client would
             # conclude that the node is shutting down.
             for call in tuple(carrier.carried_calls):
                 call.cancel()
             await carrier.channel.close()
+
+    async def _use(self, endpoint: Endpoint, carrier: Endpoint) -> bool:
+        """Offer `carrier` to new calls for as long as it is useful. Return whether its open calls may still finish."""
+        endpoint.overflows.append(carrier)
+        try:
+            self._pool.wake_waiters()
+            return await wait_until_useless(endpoint, carrier)
+        finally:
+            if carrier in endpoint.overflows:
+                endpoint.overflows.remove(carrier)

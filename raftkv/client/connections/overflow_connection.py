@@ -1,4 +1,4 @@
-"""The life of one overflow connection: its dial, and its probes while it is in use. See `overflow` for its purpose.
+"""The life of one overflow connection: its dial, its probes and its draining. See `overflow` for its purpose.
 
 An overflow connection has an `Endpoint` object, the *carrier*, but only for its channel. Its calls belong to the *main*
 endpoint, so they move to another node together with that endpoint's other calls.
@@ -36,21 +36,35 @@ async def connect(main: Endpoint, carrier: Endpoint) -> str:
     return "" if carrier.is_ready() else "it was closed at once"
 
 
-async def wait_until_useless(main: Endpoint, carrier: Endpoint) -> None:
-    """Return when the connection has ended, has failed its probes, or has had no call for `SETTLED_S`."""
-    broken = asyncio.create_task(carrier.wait_for_state_change(READY))
+async def wait_until_useless(main: Endpoint, carrier: Endpoint) -> bool:
+    """Wait until the connection takes no more calls, has failed its probes, or has had no call for `SETTLED_S`.
+
+    Return True in the first case, in which its open calls may still finish.
+    """
+    ended = asyncio.create_task(carrier.wait_for_state_change(READY))
     used_at = carrier.clock()
     failures = 0
     try:
         while failures < FAILED_PROBES_MAX and carrier.clock() < used_at + timing.SETTLED_S:
-            await asyncio.wait([broken], timeout=PROBE_INTERVAL_S)
-            if broken.done():
-                return
+            await asyncio.wait([ended], timeout=PROBE_INTERVAL_S)
+            if ended.done():
+                return True
             failures = failures + 1 if await _fails_probe(main, carrier) else 0
             if carrier.carried_calls:
                 used_at = carrier.clock()
     finally:
-        broken.cancel()
+        ended.cancel()
+    return False
+
+
+async def drain(carrier: Endpoint) -> None:
+    """Wait until the calls of a connection that takes no new ones have ended. If it is broken, they fail by themselves.
+
+    `draining` explains why they are not cancelled, and how a dead connection is noticed without probes.
+    """
+    # Polling is enough, because the connection closes its socket after its last call.
+    while carrier.carried_calls:  # noqa: ASYNC110
+        await asyncio.sleep(PROBE_INTERVAL_S)
 
 
 async def _fails_probe(main: Endpoint, carrier: Endpoint) -> bool:
