@@ -14,15 +14,16 @@ import asyncio
 import contextlib
 import math
 import weakref
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self, TypeAlias
 
 from raftkv._pb import watch_pb2
+from raftkv.client.coordination.watch_start import PinnedStart, UnpinnedStart, WatchStart
 from raftkv.client.coordination.watch_stream import WATCH_CLOSED_MESSAGE, WatchQueue, WatchStream, find_watch_group
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidRequest
-from raftkv.client.keys import Text, encoding_error
+from raftkv.client.keys import Namespace, Text, encoding_error
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.results import Event, WatchBatch
 
@@ -60,6 +61,9 @@ class WatchCalls:
 
         The watch reports every change after the `async with` is entered. If several watches of one client request the
         same events, they share one gRPC stream as long as their readers keep up.
+
+        Without a block or a `start_revision`, the watch starts at its first read. That read raises ConfigError if the
+        program has awaited anything else since this call, because the writes of that time would be missed.
 
         Args:
             key, end, prefix: the keys to watch, as in `AsyncClient.range`.
@@ -109,7 +113,10 @@ class WatchCalls:
         # A watch group holds the watches of this client that request the same events.
         group = find_watch_group(context.pool, context.namespace, request, context.retry)
         stream = WatchStream(context.pool_slot, context.namespace, request, group, context.retry)
-        return Watch(context.pool_slot, stream, limit_s=timeout_s, progress=progress)
+        watch = Watch(context.pool_slot, stream, limit_s=timeout_s, progress=progress)
+        if not start_revision:
+            watch._start_point = UnpinnedStart()
+        return watch
 
 
 class Watch:
@@ -140,7 +147,8 @@ class Watch:
         """
         self._pool_slot = pool_slot
         self._queue = WatchQueue(feed)
-        self._key = feed.key
+        self._feed = feed
+        self._start_point = WatchStart()
         self._create_timeout_s = limit_s
         self._progress = progress
         # The events that were taken from the queue but not read yet, in reverse order.
@@ -161,35 +169,57 @@ class Watch:
 
     def __repr__(self) -> str:
         state = "closed" if self._queue.failure else f"at revision {self._revision}" if self._started else "not started"
-        return f"<Watch {self._key!r} {state}>"
+        return f"<Watch {self._feed.key!r} {state}>"
 
-    def _start(self) -> None:
+    def _use_pinned_start(self, namespace: Namespace, loop: asyncio.AbstractEventLoop) -> PinnedStart:
+        """Make a first read without a block begin at the returned start, which the caller must pin.
+
+        Any thread may call this method. `loop` is the client's event loop.
+        """
+        key = namespace.prefix + self._feed.key
+        start = self._start_point = PinnedStart(self._pool_slot, key, self._create_timeout_s)
+        self._when_dropped(loop, start.cancel)
+        return start
+
+    def _start(self, *, in_block: bool) -> None:
         if not self._started:
             loop = self._pool_slot.pool.ensure_open()
             self._pool_slot.pool.grace.check_open()
+            if in_block or self._queue.failure is not None:
+                self._start_point.cancel()
+            elif revision := self._start_point.take_revision():
+                feed = self._feed.copy_starting_at(revision + 1)
+                # With this, the stream notices if the cluster has been wiped since.
+                feed.known_revision = revision
+                self._queue = WatchQueue(feed)
             queue = self._queue
             self._started = True
             queue.begin()
+            self._when_dropped(loop, lambda: queue.end(Closed(WATCH_CLOSED_MESSAGE)))
 
-            # This runs if the caller has dropped the watch without closing it.
-            def on_garbage_collected() -> None:
-                if not loop.is_closed():
-                    loop.call_soon_threadsafe(queue.end, Closed(WATCH_CLOSED_MESSAGE))
+    def _when_dropped(self, loop: asyncio.AbstractEventLoop, clean_up: Callable[[], None]) -> None:
+        """Run `clean_up` in `loop` when this watch is garbage collected. `clean_up` must not refer to the watch."""
 
-            # Do not run the finalizer when the interpreter exits, because `atexit` handlers may still need the watch.
-            weakref.finalize(self, on_garbage_collected).atexit = False
+        def on_garbage_collected() -> None:
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(clean_up)
+
+        # Do not run the finalizer when the interpreter exits, because `atexit` handlers may still need the watch.
+        weakref.finalize(self, on_garbage_collected).atexit = False
 
     # The decorator makes this method obey the caller's `with deadline(...)` block, if any.
     @cancel_on_caller_deadline
     async def __aenter__(self) -> Self:
-        self._start()
+        self._start(in_block=True)
         pool = self._pool_slot.pool
         queue = self._queue
+        ready_by = None
+        if self._create_timeout_s is not None:
+            ready_by = asyncio.get_running_loop().time() + self._create_timeout_s - self._start_point.recent_wait_s()
         if queue.stream is not None:
-            timeout_s = math.inf if self._create_timeout_s is None else self._create_timeout_s
-            queue.stream.ready_by = asyncio.get_running_loop().time() + timeout_s
+            queue.stream.ready_by = math.inf if ready_by is None else ready_by
         try:
-            async with pool.shutdown, asyncio.timeout(self._create_timeout_s):
+            async with pool.shutdown, asyncio.timeout_at(ready_by):
                 # Wait until a node has created the watch, or the watch has ended.
                 await queue.ready.wait()
         except TimeoutError:
@@ -228,6 +258,7 @@ class Watch:
 
     def stop(self) -> None:
         """Close the watch without blocking. Unread events are dropped, and the iteration ends."""
+        self._start_point.cancel()
         self._queue.end(Closed(WATCH_CLOSED_MESSAGE))
 
     async def aclose(self) -> None:
@@ -304,7 +335,7 @@ class Watch:
 
     @cancel_on_caller_deadline
     async def _next_batch(self) -> WatchBatch:
-        self._start()
+        self._start(in_block=False)
         try:
             return await self._queue.get()
         except Closed as closed:

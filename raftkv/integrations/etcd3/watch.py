@@ -43,7 +43,9 @@ class WatchCalls:
     ) -> tuple[Iterator[WatchResponse], Cancel]:
         """Start a watch. Return an iterator over its responses, and a function that cancels it from any thread."""
         options = _sdk_options(range_end, start_revision, filters, prev_kv)
-        watch = self.sdk.watch(key, progress=progress_notify, **options).__enter__()
+        # The watch is entered at once, so it skips the read of the revision that `Client.watch` makes.
+        twin = self.sdk.async_client.watch(key, progress=progress_notify, **options)
+        watch = BlockingWatch(twin, self.sdk.loop_thread).__enter__()
         return self._responses(watch), lambda: _close(watch)
 
     def _responses(self, watch: BlockingWatch) -> Iterator[WatchResponse]:
