@@ -8,8 +8,8 @@ A node that is stopping sends the same frame, and etcd then waits for its stream
 leadership. The two cases differ in that only the proxy accepts a new connection.
 
 No health check can be sent on a draining connection. Its keepalive pings show whether it is dead, and behind a proxy
-each watch and each wait for a lock is monitored separately; see `silence`. The streams of sessions and lease
-renewals move to the new connection as soon as a response is late.
+each watch and each wait for a lock is monitored separately; see `silence`. Session streams and lease renewals
+move to the new connection as soon as a response is late.
 """
 
 from __future__ import annotations

@@ -130,8 +130,8 @@ class Endpoint(Node):
         self.carried_calls: Final[dict[Cancellable, None]] = {}  # an ordered set
         # The connection on which each of this endpoint's watches and waits runs.
         self._carriers: Final[dict[Cancellable, Endpoint]] = {}
-        # The other open streams, which are those of sessions and lease renewals, each with its connection.
-        self._service_streams: Final[dict[Cancellable, Connection | None]] = {}
+        # The open session streams, each with its connection.
+        self._session_streams: Final[dict[Cancellable, Connection | None]] = {}
         # The reason why the channel could not connect. `fetch_connect_error` sets it.
         self.connect_error = ""
 
@@ -220,8 +220,8 @@ class Endpoint(Node):
         call: grpc.aio.StreamStreamCall[RequestT, StreamedT] = start(metadata=tuple(metadata))
         if carrier is not None:
             self._carry(call, carrier)
-        else:
-            self._service_streams[call] = self.connection
+        if method is SESSION_STREAM:
+            self._session_streams[call] = self.connection
         # A session stream does not rely on periodic probes, because it detects late responses with its own `Lateness`.
         self.open_streams[call] = method is not SESSION_STREAM
         return call
@@ -289,7 +289,7 @@ class Endpoint(Node):
         """
         self.open_streams.pop(call, None)
         self.long_calls.pop(call, None)
-        self._service_streams.pop(call, None)
+        self._session_streams.pop(call, None)
         if (carrier := self._carriers.pop(call, None)) is not None:
             del carrier.carried_calls[call]
         call.cancel()
@@ -304,9 +304,9 @@ class Endpoint(Node):
                 calls[call] = False
                 call.cancel()
 
-    def cancel_draining_service_streams(self) -> None:
-        """Cancel the streams of sessions and renewals on draining connections, so that they move to the current one."""
-        for call, connection in tuple(self._service_streams.items()):
+    def cancel_draining_session_streams(self) -> None:
+        """Cancel the session streams on draining connections, so that they move to the current connection."""
+        for call, connection in tuple(self._session_streams.items()):
             if connection is not None and connection is not self.connection:
                 self.open_streams[call] = False
                 call.cancel()

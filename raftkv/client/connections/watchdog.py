@@ -95,7 +95,7 @@ class Watchdog:
         """
         if timeout_s is not None:
             # The response may be due on a draining connection, about which a probe of this one says nothing.
-            self._endpoint.cancel_draining_service_streams()
+            self._endpoint.cancel_draining_session_streams()
             self._endpoint.late_at = self._endpoint.clock()
             self._probe_timeout_s = max(timing.PROBE_MIN_S, timeout_s)
         self._probe_requested.set()
