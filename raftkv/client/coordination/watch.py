@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self, TypeAlias
 
 from raftkv._pb import watch_pb2
-from raftkv.client.coordination.watch_start import PinnedStart, UnpinnedStart, WatchStart
+from raftkv.client.coordination.watch_start import PinnedStart, WatchStart
 from raftkv.client.coordination.watch_stream import WATCH_CLOSED_MESSAGE, WatchQueue, WatchStream, find_watch_group
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidRequest
@@ -61,9 +61,6 @@ class WatchCalls:
 
         The watch reports every change after the `async with` is entered. If several watches of one client request the
         same events, they share one gRPC stream as long as their readers keep up.
-
-        Without a block or a `start_revision`, the watch starts at its first read. That read raises ConfigError if the
-        program has awaited anything else since this call, because the writes of that time would be missed.
 
         Args:
             key, end, prefix: the keys to watch, as in `AsyncClient.range`.
@@ -113,10 +110,7 @@ class WatchCalls:
         # A watch group holds the watches of this client that request the same events.
         group = find_watch_group(context.pool, context.namespace, request, context.retry)
         stream = WatchStream(context.pool_slot, context.namespace, request, group, context.retry)
-        watch = Watch(context.pool_slot, stream, limit_s=timeout_s, progress=progress)
-        if not start_revision:
-            watch._start_point = UnpinnedStart()
-        return watch
+        return Watch(context.pool_slot, stream, limit_s=timeout_s, progress=progress)
 
 
 class Watch:

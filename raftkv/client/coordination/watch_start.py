@@ -10,7 +10,7 @@ there. In the order of preference, the pinned revision is:
    a serializable read. The watch misses nothing, but may begin with earlier writes.
 3. If no node responds: the result of that serializable read, which goes on in the background until a node answers.
 
-The asyncio `watch` is no coroutine, so it cannot wait for a read. Its watch refuses a first read that comes late.
+The asyncio `watch` is no coroutine, so it cannot wait for a read. Its watch starts at its first read.
 """
 
 from __future__ import annotations
@@ -31,24 +31,17 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.silence import hedged
 from raftkv.client.coordination.watch_stream import START_READ_MAX_S
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.errors import ConfigError, RaftkvError
+from raftkv.client.errors import RaftkvError
 from raftkv.client.methods import RANGE
 from raftkv.client.options import Timeout
 
 # The share of the time limit that the linearizable read gets. The serializable read gets the rest.
 EXACT_READ_SHARE: Final = 0.8
 OUTAGE_CHECK_INTERVAL_S: Final = 0.05
-# A first read is late after this many iterations of the event loop. That is enough to hand the watch to a new task,
-# but not to complete a write.
-LATE_AFTER_TURNS: Final = 3
-LATE_READ_ERROR: Final = (
-    "the program has awaited something else between `client.watch(...)` and the first read, so the writes of that time "
-    "would be missed; write `async with client.watch(...) as watch:`, or pass `start_revision`"
-)
 
 
 class WatchStart:
-    """The start of a watch that has a start revision, for which nothing is left to decide."""
+    """The start of a watch that pins no revision, because it has a start revision or is for asyncio."""
 
     def take_revision(self) -> int:
         """Return the revision after which a first read without a block reports events, or 0 to leave it as it is."""
@@ -60,27 +53,6 @@ class WatchStart:
     def recent_wait_s(self) -> float:
         """Return how much of the time that the watch's creation took counts against the timeout of its block."""
         return 0.0
-
-
-class UnpinnedStart(WatchStart):
-    """The start of an asyncio watch, which is the moment of its first read."""
-
-    def __init__(self) -> None:
-        self._turns = 0
-        # A watch that is created outside an event loop has no earlier moment at which it could have started.
-        with contextlib.suppress(RuntimeError):
-            asyncio.get_running_loop().call_soon(self._count_turn)
-
-    def _count_turn(self) -> None:
-        self._turns += 1
-        if self._turns < LATE_AFTER_TURNS:
-            asyncio.get_running_loop().call_soon(self._count_turn)
-
-    def take_revision(self) -> int:
-        """Return 0, or raise ConfigError if a write may have been completed since the watch was created."""
-        if self._turns >= LATE_AFTER_TURNS:
-            raise ConfigError("watch", LATE_READ_ERROR)
-        return 0
 
 
 class PinnedStart(WatchStart):

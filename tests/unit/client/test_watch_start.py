@@ -13,7 +13,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client import ConfigError, DeadlineExceeded
+from raftkv.client import DeadlineExceeded
 from tests.support.virtual.cluster import Cluster, Member
 
 
@@ -79,23 +79,6 @@ async def test_a_watch_without_a_block_does_not_drop_a_put_while_its_read_is_slo
         await writer.put("job", "done")
 
         assert (await asyncio.wait_for(first_event, 10)).text == "done"
-
-
-async def test_a_late_first_read_without_a_block_is_refused(virtual: Cluster) -> None:
-    """The watch would miss the put. It can still be entered, and a watch with a start revision is not refused."""
-    await virtual.start(1)
-    async with virtual.client() as client:
-        pending = await client.put("job", "pending")
-        watch = client.watch("job")
-        from_revision = client.watch("job", start_revision=pending.revision + 1)
-        await client.put("job", "running")
-
-        with pytest.raises(ConfigError, match="write `async with client"):
-            await anext(watch)
-        assert (await anext(from_revision)).text == "running"
-        async with watch:
-            await client.put("job", "done")
-            assert (await anext(watch)).text == "done"
 
 
 async def test_a_watch_at_a_follower_that_is_cut_off_does_not_report_an_earlier_put(virtual: Cluster) -> None:
