@@ -37,10 +37,9 @@ async def authenticate(credentials: Credentials, pool: Pool) -> str:
     """Return a new token, or "" if no token should be sent. Raise Unauthenticated if the credentials are wrong."""
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password, allow_stale=True)
     try:
-        # Any node can check a password. So route the call like a stale read: to a follower, which is less busy than
-        # the leader.
+        # Any node can check a password. So the call goes to a follower, which is less busy than the leader.
         response = await invoke(
-            pool, AUTHENTICATE, request, purpose=RoutingPurpose.STALE_READ, timeout=TIMEOUT, retry=Retry()
+            pool, AUTHENTICATE, request, purpose=RoutingPurpose.LOGIN, timeout=TIMEOUT, retry=Retry()
         )
     except InvalidRequest as error:
         if error.code in NO_TOKEN_NEEDED:

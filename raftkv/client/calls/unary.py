@@ -67,7 +67,7 @@ async def invoke(
         while True:
             if pool.login.is_required and not is_login:
                 # Wait for a connection first, because the wait for the login does not observe `timeout.connect`.
-                await pool.pick(purpose, deadline=deadline, connect_s=timeout.connect)
+                await pool.pick(RoutingPurpose.LOGIN, deadline=deadline, connect_s=timeout.connect)
                 await pool.login.ensure_logged_in(deadline)
             while is_mutation and view.must_hold_writes():
                 if not await pool.wait_for_change(deadline):

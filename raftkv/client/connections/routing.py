@@ -12,6 +12,7 @@ leader.
 from __future__ import annotations
 
 import enum
+from typing import Final
 
 from raftkv.client.options import Routing
 
@@ -29,6 +30,14 @@ class RoutingPurpose(enum.Enum):
     STALE_READ = enum.auto()
     # A request that only the leader can execute.
     LEADER = enum.auto()
+    # A login. It does not wait until the client has chosen its cluster, because the choice may need a token.
+    LOGIN = enum.auto()
+    # A read of a node's own member list. It is allowed even if the endpoints belong to different clusters.
+    INSPECTION = enum.auto()
+
+
+# The requests that any node serves locally.
+_LOCAL: Final = (RoutingPurpose.STALE_READ, RoutingPurpose.LOGIN, RoutingPurpose.INSPECTION)
 
 
 def prefers_leader(purpose: RoutingPurpose, routing: Routing, *, is_etcd: bool) -> bool | None:
@@ -37,4 +46,4 @@ def prefers_leader(purpose: RoutingPurpose, routing: Routing, *, is_etcd: bool) 
         return True
     if routing == "any":
         return None
-    return is_etcd if purpose is RoutingPurpose.WRITE else purpose is not RoutingPurpose.STALE_READ
+    return is_etcd if purpose is RoutingPurpose.WRITE else purpose not in _LOCAL
