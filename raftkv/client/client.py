@@ -14,7 +14,6 @@ client's settings. An argument that is left at `DEFAULT` takes its value from th
 from __future__ import annotations
 
 import asyncio
-import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from dataclasses import asdict, fields, replace
@@ -30,7 +29,13 @@ from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.cluster import Cluster
-from raftkv.client.connections.addresses import has_endpoint_variable, is_url, parse_url, resolve_endpoints
+from raftkv.client.connections.addresses import (
+    check_url_namespace,
+    endpoint_variable,
+    is_url,
+    parse_url,
+    resolve_endpoints,
+)
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.credentials import credentials_from, user_and_password_from_environment
 from raftkv.client.connections.events import Hook, Hooks
@@ -80,6 +85,9 @@ DEFAULT_BREAKER: Final = BreakerConfig()
 # releases.
 _LAZY_MODULES: Final = ("encodings.idna", "raftkv.common.stored_cluster", "tempfile")
 
+# The key in a pickled client that says that its endpoints are the default ones.
+IS_DEFAULT: Final = "is_default"
+
 _T = TypeVar("_T")
 
 
@@ -126,8 +134,9 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
     ```
 
     Args:
-        endpoints: "h1:2379,h2:2379", a sequence, or a URL as for `from_url`. The default is RAFTKV_ENDPOINTS, or else
-            ETCDCTL_ENDPOINTS, or else 127.0.0.1:2379 and the other nodes of a local cluster that runs there.
+        endpoints: "h1:2379,h2:2379", a sequence, or a URL as for `from_url`. They must belong to one cluster.
+            The default is RAFTKV_ENDPOINTS or else ETCDCTL_ENDPOINTS, which may be URLs too. Without those, it is
+            127.0.0.1:2379 and the other nodes of a local cluster that runs there.
             Only if `endpoints` is omitted does the environment provide two more defaults. First, `user` and `password`
             default to RAFTKV_USER and RAFTKV_PASSWORD. Second, if the environment's endpoints use https://, `tls`
             defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY.
@@ -206,8 +215,11 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         for module in _LAZY_MODULES:
             import_module(module)
         url: dict[str, Any] = {}
-        if isinstance(endpoints, str) and is_url(endpoints):
-            url = settings_from_url(endpoints)
+        variable, variable_text = endpoint_variable() if endpoints is None else ("", "")
+        uses_environment = endpoints is None
+        given = variable_text or endpoints
+        if isinstance(given, str) and is_url(given):
+            url = settings_from_url(given, namespace, variable or "url")
             endpoints = url["endpoints"]
             timeout = url.get("timeout", timeout) if timeout is DEFAULT_TIMEOUT else timeout
             user = url.get("user") if user is None else user
@@ -219,9 +231,11 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         check_choice("consistency", consistency, CONSISTENCIES)
         retry = _checked("retry", retry, Retry) if retry else None
         breaker = _checked("breaker", breaker, BreakerConfig)
+        if uses_environment and url.get("user") and password is None:
+            _, password = user_and_password_from_environment(user)
         credentials = credentials_from(user, password)
         # Never send the environment's credentials to explicitly given endpoints.
-        if endpoints is None:
+        if uses_environment:
             tls = tls or tls_from_environment()
             if credentials is None and all(env_credentials := user_and_password_from_environment()):
                 credentials = credentials_from(*env_credentials)
@@ -242,7 +256,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             channel_options=tuple(channel_options),
             interceptors=tuple(interceptors),
         )
-        is_default = endpoints is None and not has_endpoint_variable()
+        is_default = uses_environment and not variable
         if is_default and discover != "none":
             endpoints = find_local_nodes().default_endpoints
         pool = Pool(
@@ -279,13 +293,14 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
 
         Args:
             url: must name at least one host. A percent-encoded `user:password@` may precede the hosts. The path is the
-                namespace.
+                namespace. It must not end in a letter or a digit, unless `settings` has a namespace.
             settings: arguments of the constructor; they override the URL.
 
         Raises:
             ConfigError: a part of the URL is wrong; the error names it.
         """
-        return cls(**{**settings_from_url(url), **settings})
+        namespace = settings.pop("namespace", None)
+        return cls(**{**settings_from_url(url, namespace), **settings})
 
     def with_options(
         self,
@@ -325,7 +340,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         context = self._context
         return {
             **self._fixed_settings,
-            "endpoints": context.pool.addresses,
+            "endpoints": context.pool.own_addresses,
             **({} if self._credentials is None else asdict(self._credentials)),
             "timeout": context.timeout,
             "retry": context.retry,
@@ -333,20 +348,26 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             "consistency": context.consistency,
         }
 
+    def _state(self) -> dict[str, Any]:
+        """Return the argument of `__setstate__` for an equivalent client."""
+        # A copy names its endpoints, but must still refuse the default address if this client would.
+        return {**self._settings(), **({IS_DEFAULT: True} if self._context.pool.must_check_default else {})}
+
     def __getstate__(self) -> dict[str, Any]:
         """Return the settings, for pickling. The unpickled client opens its own connections.
 
         Raises:
             TypeError: the client has `event_hooks` or `interceptors`.
         """
-        settings = self._settings()
+        settings = self._state()
         for name in ("event_hooks", "interceptors"):
             if settings[name]:
                 raise TypeError(f"a client with {name} cannot be pickled; create a client in the process that uses it")
         return settings
 
     def __setstate__(self, settings: dict[str, Any]) -> None:
-        AsyncClient.__init__(self, **without_ignored_policies(settings))
+        AsyncClient.__init__(self, **arguments_from_state(settings))
+        self._context.pool.is_default = IS_DEFAULT in settings
 
     def __copy__(self) -> Self:
         """Return a client with the same settings and its own connections. The copy must be closed separately.
@@ -354,7 +375,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         To share the connections instead, use `with_options`.
         """
         new_client = type(self).__new__(type(self))
-        new_client.__setstate__(self._settings())
+        new_client.__setstate__(self._state())
         return new_client
 
     def __deepcopy__(self, _: object) -> Self:
@@ -408,6 +429,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         Raises:
             Unavailable: no endpoint could be reached in time.
             Unauthenticated: the cluster rejected the credentials.
+            ConfigError: the endpoints belong to different clusters, or the default address is not your local cluster.
         """
         await self._context.pool.connect(timeout_from(timeout, self._context.timeout).total)
 
@@ -543,33 +565,28 @@ def notice_shutdown(client: AsyncClient) -> bool:
     return shutdown.is_under_way
 
 
-def settings_from_url(url: str) -> dict[str, Any]:
-    """Return the constructor's arguments for a URL."""
-    parsed = parse_url(url)
-    if parsed.namespace[-1:].isalnum():
-        text = (
-            f"the URL's namespace has no separator at its end, so the key 'k' is stored as {parsed.namespace + 'k'!r}"
-        )
-        warnings.warn(text, UserWarning, stacklevel=3)
-    settings: dict[str, Any] = {"endpoints": parsed.endpoints, "namespace": parsed.namespace, **parsed.options}
+def settings_from_url(url: str, namespace: Text | None, source: str = "url") -> dict[str, Any]:
+    """Return the constructor's arguments for a URL. `namespace` replaces its path. `source` names it in errors."""
+    parsed = parse_url(url, source)
+    if namespace is None:
+        check_url_namespace(namespace := parsed.namespace, source)
+    settings: dict[str, Any] = {"endpoints": parsed.endpoints, "namespace": namespace, **parsed.options}
     if parsed.user is not None:
         settings |= {"user": parsed.user, "password": parsed.password}
-    if "timeout" in settings:
-        try:
-            settings["timeout"] = float(settings["timeout"])
-        except ValueError:
-            raise ConfigError("url", f"timeout={settings['timeout']!r} is not a number of seconds") from None
+    if parsed.timeout_s is not None:
+        settings["timeout"] = parsed.timeout_s
     return settings
 
 
-def without_ignored_policies(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return a pickled client's settings without a `retry` or `breaker` that the constructor would refuse.
+def arguments_from_state(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the constructor's arguments for a pickled client, without a `retry` or `breaker` that it would refuse.
 
     A stored pickle may have such a value, as in `retry=3`, and must still load.
     """
     kinds: dict[str, Any] = {"retry": Retry | None, "breaker": BreakerConfig}
     # A false `retry`, such as 0, means None.
     settings = {**settings, "retry": settings["retry"] or None}
+    settings.pop(IS_DEFAULT, None)
     return {name: value for name, value in settings.items() if name not in kinds or isinstance(value, kinds[name])}
 
 

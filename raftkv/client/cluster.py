@@ -60,7 +60,8 @@ class Cluster:
         context = self._context
         request = cluster_pb2.MemberListRequest(linearizable=linearizable)
         if endpoint is None:
-            response = await context.call(MEMBER_LIST, request, context.read_purpose(not linearizable), timeout)
+            purpose = RoutingPurpose.READ if linearizable else RoutingPurpose.INSPECTION
+            response = await context.call(MEMBER_LIST, request, purpose, timeout)
         else:
             response = await call_endpoint(context, context.pool.select(endpoint)[0], MEMBER_LIST, request, timeout)
         return _members_from_pb(response.members)

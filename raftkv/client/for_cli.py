@@ -28,7 +28,15 @@ if TYPE_CHECKING:
     from raftkv.client.calls.tracing import estimate_request_delay_us, traceparent
     from raftkv.client.client import context_of
     from raftkv.client.cluster import version_text
-    from raftkv.client.connections.addresses import is_loopback, parse_endpoint, refuse_credentials, resolve_endpoints
+    from raftkv.client.connections.addresses import (
+        ParsedUrl,
+        is_loopback,
+        is_url,
+        parse_endpoint,
+        parse_url,
+        refuse_credentials,
+        resolve_endpoints,
+    )
     from raftkv.client.connections.credentials import (
         Credentials,
         check_nonempty_text,
@@ -74,7 +82,15 @@ _NAMES_BY_MODULE: Final = {
     "calls.tracing": ("estimate_request_delay_us", "traceparent"),
     "client": ("context_of",),
     "cluster": ("version_text",),
-    "connections.addresses": ("is_loopback", "parse_endpoint", "refuse_credentials", "resolve_endpoints"),
+    "connections.addresses": (
+        "ParsedUrl",
+        "is_loopback",
+        "is_url",
+        "parse_endpoint",
+        "parse_url",
+        "refuse_credentials",
+        "resolve_endpoints",
+    ),
     "connections.credentials": (
         "Credentials",
         "check_nonempty_text",

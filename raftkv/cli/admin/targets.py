@@ -10,7 +10,7 @@ import click
 from raftkv._pb.cluster_pb2 import Member, MemberListRequest
 from raftkv.cli.common.calls import call_cluster, endpoint_addresses
 from raftkv.cli.common.options import Settings
-from raftkv.client.for_cli import methods, parse_endpoint
+from raftkv.client.for_cli import RoutingPurpose, methods, parse_endpoint
 
 _RETRY_S = 0.2
 
@@ -79,7 +79,7 @@ def _list_members(settings: Settings, is_awaited: Callable[[Member], bool]) -> S
     """
     deadline = time.monotonic() + settings.timeout_s
     while True:
-        members = call_cluster(settings, methods.MEMBER_LIST, MemberListRequest()).members
+        members = call_cluster(settings, methods.MEMBER_LIST, MemberListRequest(), RoutingPurpose.INSPECTION).members
         has_address = any(member.clientURLs for member in members)
         if (has_address and not any(map(is_awaited, members))) or time.monotonic() >= deadline:
             break

@@ -94,7 +94,7 @@ def _settings(ctx: click.Context) -> Settings:
     The settings are normally built when a command runs, but click runs no command during completion.
     """
     from raftkv.cli.common import passwords
-    from raftkv.cli.common.options import Settings, resolve_endpoints_and_tls
+    from raftkv.cli.common.options import Settings, resolve_credentials, resolve_endpoints_and_tls
     from raftkv.cli.common.tls import PARAMETERS as TLS_PARAMETERS
 
     # The root context has the options that precede the command's name.
@@ -110,5 +110,5 @@ def _settings(ctx: click.Context) -> Settings:
         timeout_s=CALL_TIMEOUT_S,
         hex=False,
         tls_settings=tls_settings,
-        credentials=passwords.credentials_from(option_values, may_prompt=False),
+        credentials=resolve_credentials(option_values, may_prompt=False),
     )

@@ -14,6 +14,8 @@ from raftkv.common.user_text import shell_word
 # Matches a raftkv command in backticks, except for the commands that contact no cluster and so need no connection
 # flags.
 _COMMAND = re.compile(r"`raftkv (?!(?:cluster|node|recover|lost-writes|snapshot restore|snapshot status)\b)[^`]+`")
+# Matches the colon and the password in `raftkv://user:password@host`, together with the start of the URL.
+_URL_PASSWORD = re.compile(r"(://[^:@]*):.*(?=@)", re.DOTALL)
 _FLAGS = {
     "endpoints": "--endpoints",
     "tls_cacert": "--cacert",
@@ -33,6 +35,8 @@ def connection_flags() -> dict[str, str]:
             if context.get_parameter_source(name) is ParameterSource.COMMANDLINE and (value := context.params[name]):
                 if name == "user":
                     value = value.partition(":")[0]
+                elif name == "endpoints":
+                    value = _URL_PASSWORD.sub(r"\1", value)
                 flags.setdefault(flag, str(Path(value).absolute()) if name.startswith("tls_") else value)
         context = context.parent
     return flags

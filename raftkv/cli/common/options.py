@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import functools
+import math
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -27,7 +28,7 @@ from raftkv.common.durations import parse_seconds
 from raftkv.common.user_text import read_env_variable, split_list
 
 if TYPE_CHECKING:
-    from raftkv.client.for_cli import TLS, Credentials
+    from raftkv.client.for_cli import TLS, Credentials, ParsedUrl
 
 R = TypeVar("R")
 
@@ -240,22 +241,54 @@ def resolve_endpoints_and_tls(options: Mapping[str, Any]) -> tuple[tuple[str, ..
     return endpoints, resolve_tls_settings(endpoints, tls_options)
 
 
+def resolve_credentials(options: Mapping[str, Any], *, may_prompt: bool = True) -> Credentials | None:
+    """Return the user and the password. Those of a URL override the environment, but not the flags."""
+    url = _explicit_url(options["endpoints"])
+    if url is not None and url.user is not None and not options["user"]:
+        options = {"user": url.user, "password": options["password"] or url.password}
+    return passwords.credentials_from(options, may_prompt=may_prompt)
+
+
+def _endpoints_text(flag_value: str | None) -> tuple[str, str]:
+    """Return the name of the flag or variable that sets the endpoints, and its value. Both are "" if none does."""
+    if flag_value is not None:
+        # An empty environment variable is ignored, but an empty --endpoints is an error.
+        if not split_list(flag_value):
+            raise click.BadParameter("must list at least one endpoint", param_hint="--endpoints")
+        return "--endpoints", flag_value.strip()
+    values = ((name, read_env_variable(name)) for name in ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS"))
+    return next(((name, text) for name, text in values if split_list(text)), ("", ""))
+
+
+def _explicit_url(flag_value: str | None) -> ParsedUrl | None:
+    """Return the `raftkv://` URL in --endpoints or an environment variable, or None if there is none."""
+    source, text = _endpoints_text(flag_value)
+    if not text:
+        return None
+    from raftkv.client.for_cli import ConfigError, is_url, parse_url
+
+    if not is_url(text):
+        return None
+    url = parse_url(text, source)
+    if url.namespace:
+        problem = (
+            "the URL has a path, which is a namespace, but commands always use whole keys and would reach outside it. "
+            "Give the URL without its path, and write the namespace at the start of each key"
+        )
+        raise ConfigError(source, problem)
+    if url.timeout_s is not None and not 0 < url.timeout_s < math.inf:
+        raise ConfigError(source, "the URL's timeout must be a finite number of seconds above 0")
+    return url
+
+
 def _explicit_endpoints(flag_value: str | None) -> tuple[str, ...]:
     """Return the endpoints set by --endpoints or an environment variable, or () if there are none."""
-    for source, text in (
-        ("--endpoints", flag_value),
-        ("RAFTKV_ENDPOINTS", read_env_variable("RAFTKV_ENDPOINTS")),
-        ("ETCDCTL_ENDPOINTS", read_env_variable("ETCDCTL_ENDPOINTS")),
-    ):
-        if text is not None:
-            endpoints = tuple(split_list(text))
-            if endpoints:
-                _check_endpoints(endpoints, source)
-                return endpoints
-            # An empty environment variable is ignored, but an empty --endpoints is an error.
-            if text is flag_value:
-                raise click.BadParameter("must list at least one endpoint", param_hint="--endpoints")
-    return ()
+    if (url := _explicit_url(flag_value)) is not None:
+        return url.endpoints
+    source, text = _endpoints_text(flag_value)
+    if endpoints := tuple(split_list(text)):
+        _check_endpoints(endpoints, source)
+    return endpoints
 
 
 def _default_connection() -> tuple[tuple[str, ...], Mapping[str, str]]:
@@ -364,16 +397,18 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
         for warning in environment.misspelling_warnings(options_with_values, os.environ):
             click.echo(f"Warning: {warning}", err=True)
         endpoints, tls_settings = resolve_endpoints_and_tls(options)
+        url = _explicit_url(options["endpoints"])
+        timeout_s = options["timeout_s"] or (None if url is None else url.timeout_s)
         settings = Settings(
             endpoints=endpoints,
             output=options["output"] or "simple",
-            timeout_s=options["timeout_s"] or 5.0,
+            timeout_s=timeout_s or 5.0,
             hex=bool(options["hex_"]),
             tls_settings=tls_settings,
-            credentials=passwords.credentials_from(options),
+            credentials=resolve_credentials(options),
             is_output_default=not options["output"],
             are_endpoints_given=bool(_explicit_endpoints(options["endpoints"])),
-            is_timeout_default=not options["timeout_s"],
+            is_timeout_default=not timeout_s,
         )
         return function(settings, *args, **kwargs)
 

@@ -50,12 +50,8 @@ def resolve_endpoints(
     """
     source = "endpoints"
     if endpoints is None:
-        for name in ENDPOINT_VARIABLES:
-            if env_value := read_env_variable(name, environment):
-                endpoints = env_value
-                source = name
-                break
-        else:
+        source, endpoints = endpoint_variable(environment)
+        if not endpoints:
             return (DEFAULT_ENDPOINT,)
     if isinstance(endpoints, str):
         refuse_credentials(endpoints, source)
@@ -65,9 +61,10 @@ def resolve_endpoints(
     return tuple(dict.fromkeys(parse_endpoint(text, source, tls=tls) for text in texts))
 
 
-def has_endpoint_variable() -> bool:
-    """Return whether RAFTKV_ENDPOINTS or ETCDCTL_ENDPOINTS is set in the environment."""
-    return any(map(read_env_variable, ENDPOINT_VARIABLES))
+def endpoint_variable(environment: Mapping[str, str] | None = None) -> tuple[str, str]:
+    """Return the name and the value of the first of `ENDPOINT_VARIABLES` that is set, or two empty strings."""
+    values = ((name, read_env_variable(name, environment)) for name in ENDPOINT_VARIABLES)
+    return next(((name, value) for name, value in values if value), ("", ""))
 
 
 def refuse_credentials(text: str, source: str) -> None:
@@ -117,6 +114,12 @@ def is_loopback(endpoint: str) -> bool:
         return ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:
         return False
+
+
+def plain_address(url: str) -> str:
+    """Return the `host:port` of a URL or an address, with "localhost" replaced by "127.0.0.1"."""
+    host, _, port = url.rpartition("://")[2].rpartition(":")
+    return f"{'127.0.0.1' if host == 'localhost' else host}:{port}"
 
 
 def proxy_variable(environment: Mapping[str, str] | None = None) -> str:
@@ -191,14 +194,21 @@ class ParsedUrl:
     user: str | None = None
     password: str | None = field(default=None, repr=False)
 
+    @property
+    def timeout_s(self) -> float | None:
+        """The value of the option `timeout`, or None."""
+        return float(self.options["timeout"]) if "timeout" in self.options else None
+
 
 def is_url(text: str) -> bool:
     """Return whether `text` begins with `raftkv://` or `etcd://`, and so should be parsed by `parse_url`."""
     return text.lower().startswith(tuple(f"{scheme}://" for scheme in URL_SCHEMES))
 
 
-def parse_url(url: str) -> ParsedUrl:
+def parse_url(url: str, source: str = "url") -> ParsedUrl:
     """Parse `raftkv://user:password@h1:2379,h2:2379/namespace/?timeout=2&routing=leader`.
+
+    `source` names the setting in errors.
 
     Raises:
         ConfigError: the URL is invalid. The message never contains any part of the password.
@@ -206,13 +216,13 @@ def parse_url(url: str) -> ParsedUrl:
     user_info = _USER_INFO.match(url)
     url_without_user = url if user_info is None else user_info["scheme"] + url[user_info.end() :]
     try:
-        parsed = _parse_without_user(url_without_user)
+        parsed = _parse_without_user(url_without_user, source)
     except ConfigError:
         if "@" not in url_without_user:
             raise
         # Hide the original error. If the password has unescaped characters, that error may quote part of it.
         problem = "expected raftkv://user:password@host:port; in a password, write / as %2F, ? as %3F and # as %23"
-        raise ConfigError("url", problem) from None
+        raise ConfigError(source, problem) from None
     if user_info is None:
         return parsed
     user, colon, password = user_info["info"].partition(":")
@@ -221,24 +231,42 @@ def parse_url(url: str) -> ParsedUrl:
     return replace(parsed, user=decode(user), password=decode(password) if colon else None)
 
 
-def _parse_without_user(url: str) -> ParsedUrl:
+def _parse_without_user(url: str, source: str) -> ParsedUrl:
     try:
         parts = urlsplit(url)
     except ValueError as error:
-        raise ConfigError("url", f"{url!r}: {error}") from None
+        raise ConfigError(source, f"{url!r}: {error}") from None
     if parts.scheme not in URL_SCHEMES:
-        raise ConfigError("url", f"scheme {parts.scheme!r} is not raftkv:// (or etcd://)")
+        raise ConfigError(source, f"scheme {parts.scheme!r} is not raftkv:// (or etcd://)")
     if parts.fragment:
-        raise ConfigError("url", f"a fragment (#{parts.fragment}) is not allowed")
+        raise ConfigError(source, f"a fragment (#{parts.fragment}) is not allowed")
     options: dict[str, str] = {}
     for name, value in parse_qsl(parts.query, keep_blank_values=True):
         if name not in URL_OPTIONS:
-            raise ConfigError("url", f"unknown option {name!r}{did_you_mean_hint(name, URL_OPTIONS)}")
+            raise ConfigError(source, f"unknown option {name!r}{did_you_mean_hint(name, URL_OPTIONS)}")
         if name in options:
-            raise ConfigError("url", f"option {name!r} is given twice")
+            raise ConfigError(source, f"option {name!r} is given twice")
         options[name] = value
-    endpoints = resolve_endpoints([parse_endpoint(text, "url") for text in parts.netloc.split(",")])
+    try:
+        float(options.get("timeout", 0))
+    except ValueError:
+        raise ConfigError(source, f"timeout={options['timeout']!r} is not a number of seconds") from None
+    endpoints = resolve_endpoints([parse_endpoint(text, source) for text in parts.netloc.split(",")])
     return ParsedUrl(endpoints, unquote(parts.path.removeprefix("/")), options)
+
+
+def check_url_namespace(namespace: str, source: str) -> None:
+    """Raise ConfigError if a URL's namespace lacks a separator at its end. `source` names the setting in the error."""
+    if not namespace[-1:].isalnum():
+        return
+    # If a password has an unescaped slash, the rest of it is taken for the path.
+    path = "PATH" if "@" in namespace else namespace
+    raise ConfigError(
+        source,
+        f"the path {path!r} ends in a letter or a digit, so its keys would include those of {path + '2'!r}. End it "
+        f"with a separator, as in {path + '/'!r}. To keep reaching the keys that are already stored without one, pass "
+        f"namespace={path!r} to the client",
+    )
 
 
 def did_you_mean_hint(name: str, valid_names: Sequence[str]) -> str:

@@ -9,20 +9,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final, Protocol
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.client.connections import timing
+from raftkv.client.connections.addresses import plain_address
+from raftkv.client.connections.agreement import Choice, NoReport, Report
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.login import Login, TokenMetadata
+from raftkv.client.connections.login import BAD_TOKEN_CODES, Login, TokenMetadata
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.pacing import TokenBucket
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS, Method, RequestT, ResponseT
 from raftkv.common.randomness import RANDOM
-from raftkv.rpc.grpc_library import rpc_errors
+from raftkv.rpc.grpc_library import grpc, rpc_errors
 from raftkv.rpc.probes import PROBE_HEADERS
 
 
@@ -63,16 +66,20 @@ class LeaderSearch:
         view = self._pool.view
         retries = 0
         await self._pool.token_bucket.spend(is_vital=True)
-        while not endpoint.is_in_other_cluster:
+        while not endpoint.is_in_other_cluster or view.agreement.needs_reports:
             requested = self._requested
             retries = (
                 retries + 1 if not await self._fetch_status(endpoint) or view.is_status_inconclusive(endpoint) else 0
             )
-            pause_s = timing.status_pause_s(retries, is_raftkv=view.is_raftkv)
+            are_calls_waiting = view.agreement.phase is Choice.WAITING
+            if are_calls_waiting:
+                retries = min(retries, timing.AGREEMENT_RETRIES_MAX)
+            pause_s = timing.status_pause_s(retries, is_raftkv=view.is_raftkv and not are_calls_waiting)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s if retries else None):
                     # Pause briefly, so that a burst of `ask_all` calls causes only one status request.
-                    await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))
+                    if not (are_calls_waiting and view.agreement.is_stranger(endpoint)):
+                        await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))
                     await requested.wait()
             await self._pool.token_bucket.spend()
 
@@ -89,11 +96,12 @@ class LeaderSearch:
         # security event.
         headers = metadata if was_logged_in else metadata + PROBE_HEADERS
         status = StatusResponse()
+        listed = None
         started_at = endpoint.clock()
         try:
             # If the Status RPC is denied, derive the status from the member list. The list also supplies the members'
             # names, which the client needs when it reports a new leader to the user's hooks.
-            if self._is_status_denied or not members.names:
+            if self._is_status_denied or not members.names or self._needs_member_list(endpoint):
                 # On etcd, the success of a linearizable MemberList request proves that there is a leader.
                 request = MemberListRequest(linearizable=self._is_status_denied and not view.is_raftkv)
                 with contextlib.suppress(*() if self._is_status_denied else rpc_errors()):
@@ -104,15 +112,61 @@ class LeaderSearch:
             if not (status.leader or self._is_status_denied):
                 status = await _ask(endpoint, STATUS, StatusRequest(), timing.QUESTION_TIMEOUT_S, headers)
         except rpc_errors() as error:
-            login.renew_if_rejected(error, metadata)
-            if error.code().name == "PERMISSION_DENIED" and was_logged_in and not self._is_status_denied:
-                self._is_status_denied = True
-                self.ask_all()
+            self._on_status_failed(endpoint, error, metadata, was_logged_in=was_logged_in)
             return False
         endpoint.round_trip_s = min(endpoint.round_trip_s, endpoint.clock() - started_at)
-        view.on_status(endpoint, status, generation, has_hidden_leader=is_hidden)
+        report = replace(view.agreement.reports.get(endpoint, Report(status)), status=status)
+        if listed is not None:
+            report = Report(status, is_hidden, listed.history, _peers_in(listed, endpoint.address))
+        view.on_status(endpoint, report, generation)
         members.name_endpoints()
         return True
+
+    def _needs_member_list(self, endpoint: Endpoint) -> bool:
+        """Return whether the node's lineage or its peers, which only the member list has, can still matter."""
+        view = self._pool.view
+        agreement = view.agreement
+        report = agreement.reports.get(endpoint)
+        if report is None:
+            return agreement.needs_reports or (agreement.is_stranger(endpoint) and not view.is_etcd)
+        # A new cluster gets its lineage and publishes its addresses only after its first election.
+        return agreement.needs_reports and not (report.knows_leader or report.lineage_id or report.peers)
+
+    def _on_status_failed(
+        self, endpoint: Endpoint, error: grpc.aio.AioRpcError, token: TokenMetadata, *, was_logged_in: bool
+    ) -> None:
+        view = self._pool.view
+        login = self._pool.login
+        code = error.code().name
+        # Different clusters reject each other's tokens, so logging in for each of them would never end.
+        if not (endpoint.is_in_other_cluster or (endpoint in view.agreement.reports and not view.agreement.is_open)):
+            login.renew_if_rejected(error, token)
+        if code == "PERMISSION_DENIED" and was_logged_in and not self._is_status_denied:
+            self._is_status_denied = True
+            self.ask_all()
+        elif code == "UNAVAILABLE":
+            # Without a quorum, etcd fails a linearizable read of the member list, but still serves stale reads.
+            view.on_no_report(endpoint, NoReport.MUTE if self._is_status_denied else NoReport.DOWN)
+        elif was_logged_in and token is login.metadata:
+            wants_login = code in BAD_TOKEN_CODES and login.is_required
+            view.on_no_report(endpoint, NoReport.WANTS_LOGIN if wants_login else NoReport.MUTE)
+
+    async def await_answers(self, wait_number: int) -> None:
+        """Give the other endpoints a short time to report their cluster, and then let the client choose one."""
+        view = self._pool.view
+        agreement = view.agreement
+        waited_s = 0.0
+        if agreement.reports and not agreement.is_open:
+            self.ask_all()
+        while agreement.cluster is None and agreement.wait_number == wait_number:
+            if waited_s >= timing.agreement_wait_s(view.round_trip_s(), is_long=agreement.needs_long_wait):
+                agreement.on_wait_over(wait_number)
+                view.review_agreement()
+                return
+            if agreement.reports and not agreement.is_open:
+                self._dial_all()
+            await asyncio.sleep(timing.AGREEMENT_STEP_S)
+            waited_s += timing.AGREEMENT_STEP_S
 
     async def await_successor(self) -> None:
         """Send a linearizable read to one more follower, whose response shows who leads once a leader is working."""
@@ -184,6 +238,16 @@ async def _ask(
     """Make one attempt of a call. Raise a gRPC error if it fails, or if the client drops the endpoint meanwhile."""
     with endpoint.failing_if_closed():
         return await endpoint.unary(method)(request, timeout=timeout_s, metadata=headers)
+
+
+def _peers_in(response: MemberListResponse, address: str) -> frozenset[str]:
+    """Return the client addresses of the other members, or none unless the node advertises `address` itself.
+
+    Behind a port mapping, an advertised address may lead this client to an entirely different server.
+    """
+    urls = {member.ID: set(map(plain_address, member.clientURLs)) for member in response.members}
+    own = urls.pop(response.header.member_id, set())
+    return frozenset().union(*urls.values()) - own if plain_address(address) in own else frozenset()
 
 
 def status_from_members(response: MemberListResponse) -> StatusResponse:

@@ -1,13 +1,11 @@
 """Finds the local cluster that this user has started with `raftkv cluster up`.
 
 A client that was given no endpoints uses the nodes of that cluster, but only if one of them has the default address.
-The command line uses that cluster at any address.
+If none has, the client refuses to use the other server there. The command line uses the cluster at any address.
 """
 
 from __future__ import annotations
 
-import logging
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -15,11 +13,8 @@ from typing import Final
 from raftkv.client.connections.addresses import DEFAULT_ENDPOINT, DEFAULT_PORT
 from raftkv.common.user_text import shell_word
 
-LOG: Final = logging.getLogger("raftkv")
 # A node that listens at any of these addresses accepts the connections to `DEFAULT_ENDPOINT`.
 _DEFAULT_LISTENERS: Final = frozenset({DEFAULT_ENDPOINT, f"0.0.0.0:{DEFAULT_PORT}", f"[::]:{DEFAULT_PORT}"})
-# The local nodes that `report_other_server` has logged, by process ID, because a forked child inherits this dictionary.
-_reported: Final[dict[int, LocalNodes]] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,25 +54,16 @@ def find_local_nodes() -> LocalNodes:
     return LocalNodes({_numeric(stored.client(node)): node.name for node in stored.nodes}, stored.client_environment())
 
 
-def report_other_server() -> None:
-    """Log once per process that the server at the default address is not the running local cluster, if that is so.
-
-    Call this when a client that was given no endpoints has connected to the default address.
-    """
+def default_address_problem() -> str:
+    """Return why a client without endpoints must not use the default address, or "" if it may."""
     local = find_local_nodes()
     if not local.names or not _DEFAULT_LISTENERS.isdisjoint(local.names):
-        return
-    # `setdefault` is atomic, so only one of several threads finds its own object.
-    if _reported.setdefault(os.getpid(), local) is local:
-        # The level is ERROR, because the SDK prints no warnings until the program has configured logging.
-        LOG.error(
-            "raftkv client: no endpoints were given, so this program uses the server at %s, and not your local "
-            "cluster, which the `raftkv` command uses. To use the local cluster, run `%s` before the program. To use "
-            "the other server, run `export RAFTKV_ENDPOINTS=%s`, or pass that address to the client",
-            DEFAULT_ENDPOINT,
-            local.export_command,
-            DEFAULT_ENDPOINT,
-        )
+        return ""
+    return (
+        f"none were given, and the default address {DEFAULT_ENDPOINT} is not that of your local cluster, which the "
+        f"`raftkv` command uses. To use the local cluster, run `{local.export_command}` before the program. To use the "
+        f"other server, run `export RAFTKV_ENDPOINTS={DEFAULT_ENDPOINT}`, or pass that address to the client"
+    )
 
 
 def _numeric(address: str) -> str:

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
 from raftkv.client.connections import timing
-from raftkv.client.connections.addresses import is_loopback, parse_endpoint
+from raftkv.client.connections.addresses import is_loopback, parse_endpoint, plain_address
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.local_cluster import find_local_nodes
@@ -97,7 +97,7 @@ class MemberTracker:
 
     def is_own_address(self, endpoint: Endpoint) -> bool:
         """Return whether exactly one member is known to advertise the endpoint's address, which rules out a proxy."""
-        return _plain_address(endpoint.address) in self._own_addresses
+        return plain_address(endpoint.address) in self._own_addresses
 
     def may_be_balanced(self, endpoint: Endpoint) -> bool:
         """Return whether the endpoint may be a load balancer in front of a member that the client has not reached."""
@@ -109,7 +109,7 @@ class MemberTracker:
         if self._pool.view.cluster_id in (0, response.header.cluster_id):
             self.names |= {member.ID: member.name for member in response.members}
             self._last_listed = self._addresses_in(response)
-            urls = [url for member in response.members for url in set(map(_plain_address, member.clientURLs))]
+            urls = [url for member in response.members for url in set(map(plain_address, member.clientURLs))]
             self._own_addresses = {url for url in urls if urls.count(url) == 1}
             self.name_endpoints()
 
@@ -297,9 +297,3 @@ class MemberTracker:
                     if is_local or not is_loopback(address):
                         addresses[address] = member.ID
         return addresses
-
-
-def _plain_address(url: str) -> str:
-    """Return the `host:port` of a URL or an address, with "localhost" replaced by "127.0.0.1"."""
-    host, _, port = url.rpartition("://")[2].rpartition(":")
-    return f"{'127.0.0.1' if host == 'localhost' else host}:{port}"

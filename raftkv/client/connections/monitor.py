@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftkv.client.connections import timing
+from raftkv.client.connections.agreement import NoReport
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import LeaderSeen
 from raftkv.client.connections.health import Health
@@ -100,6 +101,12 @@ class ClusterMonitor:
         if endpoint.member_id == pool.view.leader_id and endpoint in self._watchdogs and not pool.closed:
             pool.tasks.spawn(self._search.await_successor, "successor")
 
+    def on_login(self) -> None:
+        """Ask the nodes for their status again, because they may refuse it to a client without a token."""
+        self._pool.view.agreement.on_login()
+        self._pool.view.review_agreement()
+        self.find_leader()
+
     def open_bypass(self, endpoint: Endpoint) -> None:
         """Dial a secondary connection (`endpoint.bypass`), unless one exists or was dialed recently.
 
@@ -123,6 +130,10 @@ class ClusterMonitor:
     def find_leader(self) -> None:
         """Ask the nodes for their status."""
         self._search.ask_all()
+
+    def await_answers(self, wait_number: int) -> None:
+        """Start the timer after which the client chooses its cluster without the missing answers."""
+        self._pool.tasks.spawn(partial(self._search.await_answers, wait_number), "agreement", restarts=True)
 
     def move_streams(self, node: Endpoint) -> None:
         """Cancel the node's streams. Their owners reopen them, on another node if possible."""
@@ -216,6 +227,7 @@ class ClusterMonitor:
                 continue
             if state is TRANSIENT_FAILURE:
                 failures += 1
+                view.on_no_report(endpoint, NoReport.DOWN)
                 await endpoint.fetch_connect_error()
                 # A node that dies during a TLS handshake causes the same error as a node that rejects the certificate.
                 # So only a repeated failure counts as a rejection.

@@ -49,7 +49,9 @@ class Outages:
     def cause(self) -> str:
         """Return why no call can succeed, or "" if a node seems to serve."""
         view = self._pool.view
-        return self.unreachable() if not view.any_ready() else self.no_quorum() if view.none_serves() else ""
+        if not (view.any_ready() and view.agreement.is_open):
+            return self.unreachable()
+        return self.no_quorum() if view.none_serves() else ""
 
     def no_quorum(self) -> str:
         """Return the error message for a cluster whose nodes respond, but cannot serve requests."""
@@ -67,6 +69,8 @@ class Outages:
         The message omits a proxy's address, because that may contain a password.
         """
         pool = self._pool
+        if pool.view.any_ready() and not pool.view.agreement.is_open:
+            return self._undecided()
         text = f"no endpoint could be reached: {', '.join(pool.addresses)}"
         reasons = dict.fromkeys(endpoint.connect_error for endpoint in pool.view.nodes if endpoint.connect_error)
         parts = [f"{text} ({'; '.join(reasons)})" if reasons else text]
@@ -88,6 +92,19 @@ class Outages:
             error.retry_after_s = retry_after_s
             return error
         return DeadlineExceeded(f"the login timed out: {', '.join(pool.addresses)}", code="DEADLINE_EXCEEDED")
+
+    def _undecided(self) -> str:
+        """Return the error message for a client that is connected, but has no cluster that it may use."""
+        pool = self._pool
+        agreement = pool.view.agreement
+        if problem := agreement.problem():
+            return f"endpoints: {problem}"
+        parts = ["the endpoints have not shown which cluster to use"]
+        if agreement.reports:
+            parts.append(f"they report {agreement.describe()}")
+        if missing := [each.address for each in pool.view.nodes if each not in agreement.reports]:
+            parts.append(f"no status from {self._list(missing)}")
+        return "; ".join(parts)
 
     def _remedies(self) -> Iterable[str]:
         pool = self._pool

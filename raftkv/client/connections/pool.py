@@ -38,14 +38,15 @@ from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 from raftkv.client.callbacks import call_logged
-from raftkv.client.connections.addresses import DEFAULT_ENDPOINT, proxy_for
+from raftkv.client.connections.addresses import proxy_for
+from raftkv.client.connections.agreement import Choice
 from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.grace import Grace
 from raftkv.client.connections.host_checks import check_grpcio
 from raftkv.client.connections.lifecycle import Access, Lifecycle, LifecycleEvent, Phase
-from raftkv.client.connections.local_cluster import report_other_server
+from raftkv.client.connections.local_cluster import default_address_problem
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
@@ -174,8 +175,7 @@ class Pool:
         self.overflow: Overflow = Overflow(self)
         self.outages: Final = Outages(self)
         log_in = None if authenticate is None else partial(authenticate, self)
-        # Search for the leader after each login, because nodes may refuse to name it to a client without a token.
-        self.login: Login = Login(self, log_in, self.monitor.find_leader, self.outages.login_timeout)
+        self.login: Login = Login(self, log_in, self.monitor.on_login, self.outages.login_timeout)
         # This timer changes the state from SUSPENDED to LOST after `lost_after_s`.
         self._lost_timer: asyncio.TimerHandle | None = None
 
@@ -184,9 +184,23 @@ class Pool:
         """One `Endpoint` for each address. The tuple is empty until the first call opens the pool."""
         return self.view.nodes
 
+    @property
+    def own_addresses(self) -> tuple[str, ...]:
+        """The addresses for a copy of the client. They omit those of other clusters, unless no others are left."""
+        return tuple(each.address for each in self.endpoints if not each.is_in_other_cluster) or self.addresses
+
+    @property
+    def must_check_default(self) -> bool:
+        """Whether the endpoints are the default ones, and no connection has shown that the client may use them."""
+        phase = self.view.agreement.phase
+        return self.is_default and (self.loop is None or phase in (Choice.UNCHECKED, Choice.REFUSED))
+
     def select(self, address: str | None) -> tuple[Endpoint, ...]:
         """Return a tuple with the endpoint at `address`, or with all endpoints if `address` is None."""
         self.ensure_open()
+        # The caller's request does not pass through `pick`, and is sent as soon as there is a connection.
+        if self.must_check_default and (problem := self.view.agreement.problem() or default_address_problem()):
+            raise ConfigError("endpoints", problem)
         if not (found := tuple(each for each in self.endpoints if address in (None, each.address))):
             raise ConfigError("endpoint", f"{address!r} is not one of {', '.join(self.addresses)}")
         return found
@@ -255,6 +269,8 @@ class Pool:
         self._rpc_tls = None if self.settings.tls is None else self.settings.tls._secured()
         self.loop = loop
         self.view.set_nodes([self.new_endpoint(address) for address in self.addresses])
+        self.view.agreement.start(self.endpoints, is_default=self.is_default, needs_login=self.login.is_required)
+        self.view.review_agreement()
         self.shutdown.start()
 
     def new_endpoint(self, address: str, *, paces_dials: bool = True) -> Endpoint:
@@ -382,7 +398,11 @@ class Pool:
     def unopened_copy(self) -> Pool:
         """Return a new pool with the same settings and current addresses as this one, but none of its other state."""
         return Pool(
-            self.addresses, self.settings, hooks=self.hooks, authenticate=self._authenticate, is_default=self.is_default
+            self.own_addresses,
+            self.settings,
+            hooks=self.hooks,
+            authenticate=self._authenticate,
+            is_default=self.must_check_default,
         )
 
     async def _shut_down(self) -> None:
@@ -450,11 +470,14 @@ class Pool:
     ) -> Endpoint:
         """Wait until an endpoint is connected, and return the endpoint that `view.pick` chooses for `purpose`.
 
-        Raise DeadlineExceeded at `deadline`, or Unavailable if `connect_s` runs out first.
+        Raise DeadlineExceeded at `deadline`, or Unavailable if `connect_s` runs out first. Raise ConfigError if the
+        endpoints lead to the wrong cluster, or to several.
         """
         give_up_at = None if connect_s is None else asyncio.get_running_loop().time() + connect_s
         is_deadline_first = give_up_at is None or (deadline is not None and deadline <= give_up_at + 0.001)
         while (endpoint := self.view.pick(purpose, avoid)) is None:
+            if problem := self.view.agreement.problem():
+                raise ConfigError("endpoints", problem)
             if all(each.is_in_other_cluster for each in self.endpoints):
                 raise Unavailable("no endpoint belongs to the cluster that answered first")
             if not await self.wait_for_change(deadline if is_deadline_first else give_up_at):
@@ -463,13 +486,14 @@ class Pool:
         return endpoint
 
     async def connect(self, timeout_s: float | None) -> None:
-        """Wait until any endpoint is connected, and log in. Raise DeadlineExceeded on timeout."""
+        """Wait for a connection, log in, and choose the cluster. Raise DeadlineExceeded on timeout."""
         now = self.ensure_open().time()
         deadline = None if timeout_s is None else now + timeout_s
         self.grace.check_open()
         async with self.shutdown:
-            await self.pick(RoutingPurpose.STALE_READ, deadline=deadline)
+            await self.pick(RoutingPurpose.LOGIN, deadline=deadline)
             await self.login.ensure_logged_in(deadline)
+            await self.pick(RoutingPurpose.STALE_READ, deadline=deadline)
 
     def stats(self) -> ClientStats:
         """Return the current counters."""
@@ -492,8 +516,8 @@ class Pool:
         if endpoint.is_ready():
             LOG.debug("raftkv client: connected to %s", endpoint.label)
             endpoint.connect_error = ""
-            if self.is_default and endpoint.address == DEFAULT_ENDPOINT:
-                report_other_server()
+            if self.view.agreement.phase is Choice.UNCHECKED:
+                self.view.on_default_checked(default_address_problem())
             self._set_state(ConnectionState.CONNECTED)
         else:
             LOG.info("raftkv client: lost the connection to %s", endpoint.label)

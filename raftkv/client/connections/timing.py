@@ -28,6 +28,17 @@ SETTLED_S: Final = 10.0
 # The timeout of a background request that no caller waits for, such as a status request.
 QUESTION_TIMEOUT_S: Final = 10.0
 
+# A new client waits this long, plus `AGREEMENT_ROUND_TRIPS`, for endpoints that may belong to another cluster.
+AGREEMENT_S: Final = 0.25
+# The round trips of a handshake with TLS and of the status requests.
+AGREEMENT_ROUND_TRIPS: Final = 5
+# The same wait, if no endpoint has answered yet or one has to be dialed again. It exceeds the pause between dials.
+AGREEMENT_LONG_S: Final = 1.0
+# The client counts that wait in steps of this length, so that a stall of its own process uses up only one step.
+AGREEMENT_STEP_S: Final = 0.025
+# While calls wait for the endpoints' answers, the pause between status requests stops growing after this many retries.
+AGREEMENT_RETRIES_MAX: Final = 3
+
 # The minimum timeout of a probe that is sent because a response is late.
 PROBE_MIN_S: Final = 0.1
 # The normal timeout of a probe. If a node stays silent for this long, its streams move to another node.
@@ -158,6 +169,11 @@ def stagger_s(handshake_s: float) -> float:
     The pause grows with `handshake_s`, because a slow handshake suggests that many clients are connecting at once.
     """
     return min(handshake_s, SPARE_BACKOFF.max_s) * RANDOM.uniform(1, 6)
+
+
+def agreement_wait_s(round_trip_s: float, *, is_long: bool) -> float:
+    """Return how long a client waits for missing answers before it chooses its cluster without them."""
+    return (AGREEMENT_LONG_S if is_long else AGREEMENT_S) + AGREEMENT_ROUND_TRIPS * round_trip_s
 
 
 def status_pause_s(retries: int, *, is_raftkv: bool) -> float:

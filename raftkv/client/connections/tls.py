@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from raftkv.client.connections.addresses import ENDPOINT_VARIABLES
+from raftkv.client.connections.addresses import endpoint_variable
 from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
 from raftkv.common.pickles import loads_older_pickles
@@ -159,7 +159,7 @@ def tls_from_environment(endpoints_text: str = "") -> TLS | None:
     Return None unless an endpoint begins with https://. The endpoints come from `endpoints_text`, or else from
     RAFTKV_ENDPOINTS, or else from ETCDCTL_ENDPOINTS.
     """
-    endpoints_text = endpoints_text or next(filter(None, map(read_env_variable, ENDPOINT_VARIABLES)), "")
+    endpoints_text = endpoints_text or endpoint_variable()[1]
     if "https://" not in endpoints_text.lower():
         return None
 

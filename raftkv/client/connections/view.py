@@ -6,8 +6,8 @@ then. This keeps writes away from a frozen former leader, whose open connections
 node is probed for that proof only when a decision depends on it, so that a failover does not make every client probe
 every node.
 
-The client belongs to the cluster of the first node that knows a leader. Within a term, a report of "no leader" is
-ignored, because the reporting node may be cut off.
+The view's `agreement` chooses the client's cluster. Within a term, a report of "no leader" is ignored, because the
+reporting node may be cut off.
 
 While a raftkv cluster has no quorum, a write that is close to its deadline is not sent. A node would keep the write
 until the deadline. If its rejection then came too late, the caller would get `OutcomeUnknown` for a write that was
@@ -31,7 +31,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftkv._pb.common_pb2 import ResponseHeader
-from raftkv._pb.maintenance_pb2 import StatusResponse
+from raftkv.client.connections.agreement import Agreement, Choice, NoReport, Report
 from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.node import Node, ServerKind
@@ -64,6 +64,7 @@ class Effects(Protocol[NodeT_contra]):
     def move_streams(self, node: NodeT_contra) -> None: ...
     def on_new_leader(self) -> None: ...
     def on_view_changed(self) -> None: ...
+    def await_answers(self, wait_number: int) -> None: ...
 
 
 class ClusterView(Generic[NodeT]):
@@ -75,8 +76,7 @@ class ClusterView(Generic[NodeT]):
     def __init__(self, routing: Routing, rng: random.Random, effects: Effects[NodeT]) -> None:
         self.nodes: tuple[NodeT, ...] = ()
         self.kind = _UNKNOWN
-        # The cluster ID is 0 until it is known.
-        self.cluster_id = 0
+        self.agreement: Final = Agreement[NodeT](effects.await_answers)
         # The highest revision that any response has reported.
         self.highest_revision = 0
         # The highest Raft term seen so far, and the member ID of that term's leader, or 0 if the leader is unknown.
@@ -97,6 +97,12 @@ class ClusterView(Generic[NodeT]):
         self._released_for = (0, 0)
 
     # --- questions --------------------------------------------------------------------------------------------------
+
+    @property
+    def cluster_id(self) -> int:
+        """The ID of the client's cluster, or 0 until that is chosen."""
+        cluster = self.agreement.cluster
+        return 0 if cluster is None else cluster.cluster_id
 
     @property
     def is_raftkv(self) -> bool:
@@ -142,11 +148,8 @@ class ClusterView(Generic[NodeT]):
         return any(flags) and self._any_proven(
             [
                 each
-                for each in self.nodes
-                if each.unhealthy_flags() < flags
-                and each.is_usable()
-                and not each.suspect
-                and (node.suspect or each.breaker.would_admit())
+                for each in self._trusted_nodes()
+                if each.unhealthy_flags() < flags and not each.suspect and (node.suspect or each.breaker.would_admit())
             ]
         )
 
@@ -160,11 +163,13 @@ class ClusterView(Generic[NodeT]):
 
     def has_alternative(self, tried: Collection[NodeT]) -> bool:
         """Return whether a connected node that is not in `tried` is at least as healthy as every other node."""
-        usable = [node for node in self.nodes if node.is_usable()]
+        usable = self._trusted_nodes()
         return bool(usable) and min(usable, key=lambda node: self._rank(node, None, tried)) not in tried
 
     def is_status_inconclusive(self, node: NodeT) -> bool:
         """Return whether the node should be asked for its status again, for example because no leader is known."""
+        if self.agreement.phase is Choice.SPLIT or node.is_in_other_cluster:
+            return True
         has_leader = self.leader_id or self.is_leader_hidden
         return not has_leader or node.is_leaderless or node.is_learner or self._none_served or self.must_hold_writes()
 
@@ -183,11 +188,12 @@ class ClusterView(Generic[NodeT]):
         leader = self.leader()
         if wants_leader is None or leader is None or (node is leader) is wants_leader:
             return False
-        targets = [each for each in self.nodes if (each is leader) is wants_leader and each.kind is not _ETCD]
+        nodes = self._trusted_nodes()
+        targets = [each for each in nodes if (each is leader) is wants_leader and each.kind is not _ETCD]
         return self._any_proven([each for each in targets if each.is_healthy()])
 
     def pick(self, purpose: RoutingPurpose, avoid: Collection[NodeT] = ()) -> NodeT | None:
-        """Choose the node for a request, or return None if no node is connected.
+        """Choose the node for a request, or return None if no node is connected or may get the request yet.
 
         Among equally healthy nodes, those in `avoid` are chosen last.
         """
@@ -195,12 +201,13 @@ class ClusterView(Generic[NodeT]):
         if previous and not avoid and previous.breaker.state is _CLOSED and previous.is_ready():
             return previous
         wants_leader = prefers_leader(purpose, self._routing, is_etcd=self.is_etcd)
-        ranks = {node: self._rank(node, wants_leader, avoid) for node in self.nodes if node.is_usable()}
+        ranks = {node: self._rank(node, wants_leader, avoid) for node in self._nodes_for(purpose)}
         if not ranks:
             return None
         best = [node for node, rank in ranks.items() if rank == min(ranks.values())]
-        # Prefer the node that was chosen last time, because streams that share one node need fewer probes.
-        last = self._last_choices.get(purpose)
+        # Prefer the node that was chosen last time, because streams that share one node need fewer probes. Among
+        # different clusters, only the node of the login accepts the token.
+        last = self._last_choices.get(purpose if self.agreement.is_open else RoutingPurpose.LOGIN)
         choice = self._last_choices[purpose] = last if last is not None and last in best else self._random.choice(best)
         # If the chosen node is not ideal, probe the other healthy nodes, so that the next call can use one of them. No
         # probe is needed if one of them has responded since the last cluster event.
@@ -209,6 +216,19 @@ class ClusterView(Generic[NodeT]):
         if not avoid and not choice.suspect:
             self._choices[purpose] = choice
         return choice
+
+    def _nodes_for(self, purpose: RoutingPurpose) -> list[NodeT]:
+        """Return the nodes that may get a request, given how far the client is in choosing its cluster."""
+        agreement = self.agreement
+        usable = [node for node in self.nodes if node.is_usable()]
+        if agreement.is_open:
+            return agreement.trusted(usable) or (usable if purpose is RoutingPurpose.LOGIN else [])
+        if purpose is RoutingPurpose.LOGIN and agreement.phase in (Choice.WAITING, Choice.SPLIT):
+            return agreement.wanting_login(usable) or usable
+        return usable if purpose is RoutingPurpose.INSPECTION and agreement.phase is Choice.SPLIT else []
+
+    def _trusted_nodes(self) -> list[NodeT]:
+        return self.agreement.trusted([node for node in self.nodes if node.is_usable()])
 
     def _rank(self, node: NodeT, wants_leader: bool | None, avoid: Collection[NodeT]) -> tuple[int, ...]:
         """Return the sort key by which `pick` chooses a node. The lowest key wins.
@@ -274,6 +294,8 @@ class ClusterView(Generic[NodeT]):
         node.alive_generation = -1
         node.lacks_health_service = False
         self._mark_alive(node)
+        self.agreement.on_connected(node)
+        self.review_agreement()
 
     def on_disconnected(self, node: NodeT) -> None:
         """Record that the connection to the node has broken, or that the node is closing it gracefully."""
@@ -284,6 +306,8 @@ class ClusterView(Generic[NodeT]):
         if {other.kind for other in self.nodes if other.is_usable()} == {_ETCD}:
             # Every node that is still connected offers only etcd's API, as a proxy in front of raftkv may do.
             self.kind = _ETCD
+        self.agreement.on_disconnected(node)
+        self.review_agreement()
         self._new_generation()
 
     def on_health(self, node: NodeT, health: Health) -> None:
@@ -391,7 +415,9 @@ class ClusterView(Generic[NodeT]):
         term = header.raft_term
         leader_id = header.leader
         revision = header.revision
-        if revision > self.highest_revision:
+        # Terms and revisions mean nothing while the node may be of another cluster.
+        is_ours = self.agreement.is_open and not (self.cluster_id and self.agreement.is_stranger(node))
+        if revision > self.highest_revision and is_ours:
             self.on_revision(revision)
         if member_id != node.member_id and member_id:
             node.member_id = member_id
@@ -400,7 +426,7 @@ class ClusterView(Generic[NodeT]):
         # etcd's API. Such a proxy is recognized by its lack of raftkv's health service.
         if node.kind is _UNKNOWN and leader_id and node.health is not Health.SERVICE_UNKNOWN:
             self._set_kind(node, _RAFTKV)
-        if term != self.term or leader_id != self.leader_id:
+        if is_ours and (term != self.term or leader_id != self.leader_id):
             if term > self.term and not leader_id:
                 self._effects.find_leader()
             self.on_leader(term, leader_id)
@@ -439,27 +465,71 @@ class ClusterView(Generic[NodeT]):
             # Probe the former leader, because it may have been replaced for being frozen.
             self._effects.probe(former)
 
-    def on_status(self, node: NodeT, status: StatusResponse, generation: int, *, has_hidden_leader: bool) -> None:
+    def on_status(self, node: NodeT, report: Report, generation: int) -> None:
         """Update the view from a node's response to a status request.
 
         Args:
             generation: the value of `self.generation` when the request was sent.
-            has_hidden_leader: etcd has shown that it has a leader, without naming it.
         """
         is_current = generation == self.generation
-        header = status.header
-        knows_leader = bool(status.leader or has_hidden_leader)
-        node.cluster_id = header.cluster_id
-        # Adopt the cluster ID only from a node that knows a leader. A node without one may have been configured with a
-        # different member list, and so have a different cluster ID.
-        if not self.cluster_id and knows_leader:
-            self.cluster_id = header.cluster_id
+        node.cluster_id = report.cluster.cluster_id
+        was_stranger = self.agreement.is_stranger(node)
+        is_other_lineage = self.agreement.on_report(node, report)
+        if self.cluster_id and (is_other_lineage or node.cluster_id not in (0, self.cluster_id)):
+            self._exclude(node)
+        has_applied = self.review_agreement()
+        if self.agreement.is_open and not has_applied:
+            self._apply(node, report, is_current=is_current)
+        if was_stranger:
+            self._changed()
+
+    def on_no_report(self, node: NodeT, reason: NoReport) -> None:
+        """Record that a dial or a status request has failed."""
+        if self.agreement.needs_reports or self.agreement.is_stranger(node):
+            self.agreement.on_no_report(node, reason)
+            self.review_agreement()
+            self._changed()
+
+    def on_default_checked(self, refusal: str) -> None:
+        """Record why the client must not use the default endpoints, or "" if it may."""
+        self.agreement.on_checked(refusal)
+        self.review_agreement()
+        self._changed()
+
+    def review_agreement(self) -> bool:
+        """Act on the events that `agreement` has recorded. Return whether that has applied the nodes' reports."""
+        agreement = self.agreement
+        earlier_phase = agreement.phase
+        was_open = agreement.is_open
+        had_cluster = agreement.cluster is not None
+        agreement.review()
+        if agreement.phase is earlier_phase:
+            return False
+        is_new_choice = agreement.cluster is not None and not had_cluster
+        if is_new_choice:
             self._forget_leader()
-        for each in self.nodes:
-            if self.cluster_id and each.cluster_id not in (0, self.cluster_id) and not each.is_in_other_cluster:
-                self._exclude(each)
+            for node in filter(agreement.is_foreign, self.nodes):
+                self._exclude(node)
+        # The view has ignored the reports while calls were not allowed, or has just forgotten its leader.
+        must_apply = agreement.is_open and (is_new_choice or not was_open)
+        for node, report in tuple(agreement.reports.items()) if must_apply else ():
+            self._apply(node, report, is_current=True)
+        self._changed()
+        if agreement.phase is Choice.SPLIT:
+            # Open streams would otherwise go on carrying writes and renewing locks.
+            for node in self.nodes:
+                self._effects.move_streams(node)
+            self._effects.find_leader()
+        return must_apply
+
+    def _apply(self, node: NodeT, report: Report, *, is_current: bool) -> None:
+        """Update the view from a report, unless it comes from another cluster."""
         if node.is_in_other_cluster:
             return
+        status = report.status
+        header = status.header
+        knows_leader = report.knows_leader
+        has_hidden_leader = report.has_hidden_leader
         if node.is_learner is not status.isLearner or (node.is_leaderless and knows_leader):
             node.is_learner = status.isLearner
             node.is_leaderless = node.is_leaderless and not knows_leader
@@ -543,10 +613,14 @@ class ClusterView(Generic[NodeT]):
             self._changed()
 
     def _exclude(self, node: NodeT) -> None:
-        text = "raftkv client: %s belongs to another cluster (%x, not %x); it will not be used"
+        if node.is_in_other_cluster:
+            return
+        is_twin = node.cluster_id == self.cluster_id
+        reason = "with the same ID" if is_twin else f"{node.cluster_id:x}, not {self.cluster_id:x}"
+        text = "raftkv client: %s belongs to another cluster (%s); it will not be used"
         # The command line reads these IDs from the log record, to warn that the endpoints span several clusters.
         cluster_ids = {each.address: each.cluster_id for each in self.nodes}
-        LOG.error(text, node.address, node.cluster_id, self.cluster_id, extra={"cluster_ids": cluster_ids})
+        LOG.error(text, node.address, reason, extra={"cluster_ids": cluster_ids})
         node.is_in_other_cluster = True
         self._effects.move_streams(node)
         # If the view has already used this node's responses, its term and leader may be those of the other cluster.
