@@ -150,8 +150,9 @@ class Agreement(Generic[NodeT]):
 
     @property
     def needs_long_wait(self) -> bool:
-        """Whether the current wait is for the very first answer, or for an endpoint that has to be dialed again."""
-        return self._evidence < _Evidence.REPORT or NoReport.RETRIED in self._missing.values()
+        """Whether the current wait is for the very first answer, for another dial, or for an election."""
+        is_redialing = NoReport.RETRIED in self._missing.values()
+        return self._evidence < _Evidence.REPORT or is_redialing or self._has_leaderless_rival()
 
     def is_stranger(self, node: NodeT) -> bool:
         """Return whether the node is one of several endpoints, and has never reported its cluster."""
@@ -292,7 +293,7 @@ class Agreement(Generic[NodeT]):
             return used[0]
         majorities = [each for each in self._clusters(needs_leader=False) if self._has_majority(each)]
         may_have_written = any(report.cluster.cluster_id == self._used_id for report in self.reports.values())
-        if self._awaits_answers() and (len(majorities) != 1 or may_have_written):
+        if self._awaits_answers() and (len(majorities) != 1 or may_have_written or self._may_have_twins()):
             return None
         # While the cluster of most endpoints elects its leader, a smaller cluster must not take its place.
         eligible = [each for each in candidates if not majorities or any(map(each.matches, majorities))]
@@ -309,18 +310,26 @@ class Agreement(Generic[NodeT]):
         clusters = self._clusters(needs_leader=False)
         if len(clusters) > 1 or not self.trusted([node for node in self._voters if node.is_ready()]):
             return Choice.WAITING
-        has_majority = any(map(self._has_majority, clusters))
-        return Choice.WAITING if self._awaits_answers() and not has_majority else Choice.UNBOUND
+        is_clear = any(map(self._has_majority, clusters)) and not self._may_have_twins()
+        return Choice.WAITING if self._awaits_answers() and not is_clear else Choice.UNBOUND
 
     def _awaits_answers(self) -> bool:
         if self._ended_wait == self.wait_number:
             return False
-        # A leaderless node of another cluster may be about to learn its leader.
+        return self._has_leaderless_rival() or any(self._missing.get(node) in _PENDING for node in self._voters)
+
+    def _has_leaderless_rival(self) -> bool:
+        """Return whether a node without a leader may be about to lead another cluster."""
         led = self._clusters(needs_leader=True)
-        has_leaderless_rival = bool(led) and not all(
-            any(map(report.cluster.matches, led)) for report in self.reports.values()
-        )
-        return has_leaderless_rival or any(self._missing.get(node) in _PENDING for node in self._voters)
+        is_any_unled = not all(any(map(report.cluster.matches, led)) for report in self.reports.values())
+        return (bool(led) and is_any_unled) or self._may_have_twins()
+
+    def _may_have_twins(self) -> bool:
+        """Return whether two endpoints claim to be the same member, and one has yet to get a leader and a lineage."""
+        reports = self.reports.values()
+        members = [report.status.header.member_id for report in reports]
+        new = (report for report in reports if not (report.knows_leader or report.lineage_id))
+        return any(members.count(report.status.header.member_id) > 1 for report in new)
 
     def _awaits_login(self) -> bool:
         return self._awaits_first_login or NoReport.WANTS_LOGIN in self._missing.values()

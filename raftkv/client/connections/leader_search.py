@@ -115,6 +115,9 @@ class LeaderSearch:
             self._on_status_failed(endpoint, error, metadata, was_logged_in=was_logged_in)
             return False
         endpoint.round_trip_s = min(endpoint.round_trip_s, endpoint.clock() - started_at)
+        if listed is not None and status.header.leader and not listed.header.leader and view.agreement.needs_reports:
+            # The election has ended between the two requests, so the member list may lack the lineage.
+            return False
         report = replace(view.agreement.reports.get(endpoint, Report(status)), status=status)
         if listed is not None:
             report = Report(status, is_hidden, listed.history, _peers_in(listed, endpoint.address))
@@ -130,7 +133,7 @@ class LeaderSearch:
         if report is None:
             return agreement.needs_reports or (agreement.is_stranger(endpoint) and not view.is_etcd)
         # A new cluster gets its lineage and publishes its addresses only after its first election.
-        return agreement.needs_reports and not (report.knows_leader or report.lineage_id or report.peers)
+        return agreement.needs_reports and not (report.knows_leader or report.lineage_id)
 
     def _on_status_failed(
         self, endpoint: Endpoint, error: grpc.aio.AioRpcError, token: TokenMetadata, *, was_logged_in: bool

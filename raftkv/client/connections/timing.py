@@ -32,7 +32,7 @@ QUESTION_TIMEOUT_S: Final = 10.0
 AGREEMENT_S: Final = 0.25
 # The round trips of a handshake with TLS and of the status requests.
 AGREEMENT_ROUND_TRIPS: Final = 5
-# The same wait, if no endpoint has answered yet or one has to be dialed again. It exceeds the pause between dials.
+# The same wait, for the very first answer, for an endpoint's next dial, or for the election of another cluster.
 AGREEMENT_LONG_S: Final = 1.0
 # The client counts that wait in steps of this length, so that a stall of its own process uses up only one step.
 AGREEMENT_STEP_S: Final = 0.025

@@ -3,7 +3,9 @@
 import pytest
 
 from raftkv.local import LocalCluster
-from tests.support.commands import ask_raftkv, run_raftkv
+from tests.browser.browsers import serving
+from tests.integration.dashboard.api import Api
+from tests.support.commands import Terminal, ask_raftkv, run_raftkv
 
 pytestmark = pytest.mark.integration
 
@@ -29,8 +31,32 @@ def test_a_command_that_asks_each_endpoint_warns_once(endpoints, words):
     assert WARNING not in ask_raftkv(same_node, *words.split())[2]
 
 
+@pytest.mark.parametrize("words", ["put k v", "get k", "lock a -- true", "watch k", "lease grant 60"])
+def test_a_command_that_needs_one_cluster_fails(endpoints, words):
+    done = run_raftkv("--endpoints", ",".join(endpoints), "--timeout=30s", *words.split())
+    assert done.returncode != 0
+    assert all(text in done.stderr for text in ("belong to different clusters", *endpoints))
+
+
+@pytest.mark.parametrize("words", ["status --cluster", "health --cluster"])
+def test_a_command_that_lists_the_members_to_ask_still_works(endpoints, words):
+    assert ask_raftkv(",".join(endpoints), *words.split())[0] == 0
+
+
+def test_the_doctor_reports_the_other_cluster(endpoints):
+    assert "other_cluster" in ask_raftkv(",".join(endpoints), "doctor", "-o", "json")[1]
+
+
+@pytest.mark.full
+def test_the_dashboard_still_starts(endpoints, tmp_path):
+    words = ("dashboard", "--no-open", "--endpoints", ",".join(endpoints))
+    with Terminal(tmp_path / "cluster") as terminal, serving(terminal, *words) as url:
+        assert not Api(url).get("hello")["mayWrite"]
+
+
 def test_a_command_whose_client_finds_another_cluster_warns_once(endpoints, tmp_path):
-    """The lock's command runs until the warning is in the file of stderr, so the client has time to meet both nodes."""
+    """The first node has two addresses, and so the majority. The command runs until the warning is in the file."""
+    endpoints = [*endpoints, endpoints[0].replace("127.0.0.1", "localhost")]
     with (tmp_path / "stderr").open("w+") as stderr:
         wait = ("sh", "-c", 'until grep -q Warning "$0"; do sleep 0.05; done', stderr.name)
         run_raftkv("--endpoints", ",".join(endpoints), "--timeout=30s", "lock", "a", "--", *wait, stderr=stderr, code=0)

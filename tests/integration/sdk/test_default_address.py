@@ -31,8 +31,8 @@ def network(tmp_path):
         network.run("raftkv", "cluster", "down").check_returncode()
 
 
-def test_one_line_on_stderr_says_how_to_choose_either_server(network):
-    """The program uses port 2379, and warns once with two `export` commands. Each selects a server silently."""
+def test_the_error_says_how_to_choose_either_server(network):
+    """The program fails before it writes, with two `export` commands. Each selects a server silently."""
 
     def run_program(color, first=":"):
         return network.run("sh", "-c", f'{first}; exec "$@"', "sh", sys.executable, "-W", "error", "-c", PROGRAM, color)
@@ -43,9 +43,9 @@ def test_one_line_on_stderr_says_how_to_choose_either_server(network):
 
     unaware = run_program("red")
 
-    assert unaware.returncode == 0
-    assert color_at("--endpoints=127.0.0.1:2379") == "red"
-    assert len(unaware.stderr.splitlines()) == 1
+    assert unaware.returncode == 1
+    assert "ConfigError" in unaware.stderr
+    assert color_at("--endpoints=127.0.0.1:2379") == "none"
 
     choose_local, choose_other = re.findall(r"`(export [^`]+)`", unaware.stderr)
     with_local = run_program("green", first=choose_local)
@@ -57,7 +57,8 @@ def test_one_line_on_stderr_says_how_to_choose_either_server(network):
     assert color_at("--endpoints=127.0.0.1:2379") == "blue"
 
 
-def test_a_program_that_has_closed_stderr_keeps_working(network):
-    program = network.run(sys.executable, "-c", f"import sys; sys.stderr.close(){PROGRAM}", "red")
+def test_a_forked_child_refuses_too(network):
+    """The client is created before the fork, and first used in the child."""
+    program = "import os, raftkv; client = raftkv.Client(); os.wait() if os.fork() else client.put('color', 'red')"
 
-    assert program.returncode == 0
+    assert "ConfigError" in network.run(sys.executable, "-c", program).stderr

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.client import AsyncClient, ConfigError
+from raftkv.client import AsyncClient, Client, ConfigError
 from raftkv.client.connections.addresses import parse_endpoint, parse_url, resolve_endpoints
 
 
@@ -90,10 +90,37 @@ def test_arguments_override_a_url(make):
     given = {"namespace": b"", "consistency": "linearizable", "password": "other"}
     assert make(url, **given)._settings().items() >= given.items()
     assert make(url, timeout=5)._settings()["timeout"].total == 5
-    # A namespace without a final slash is accepted, with one warning.
-    with pytest.warns(UserWarning, match="'k' is stored as 'nsk'") as caught:
-        assert make("raftkv://h1:1/ns").namespace == b"ns"
-    assert len(caught) == 1
+
+
+@pytest.mark.parametrize("make", [AsyncClient, AsyncClient.from_url, Client, Client.from_url])
+def test_a_path_that_ends_in_a_letter_or_a_digit_is_refused_with_both_remedies(make):
+    """The prefix `shop` would cover the keys of `shop2`."""
+    for path in ("shop", "shop2", "a/b", "caf%C3%A9"):
+        with pytest.raises(ConfigError, match=r"separator, as in '.+/'.* pass namespace='"):
+            make(f"raftkv://h1:1/{path}?timeout=2", namespace=None)
+    assert make("raftkv://h1:1/shop/").namespace == b"shop/"
+    assert make("raftkv://h1:1/shop:").namespace == b"shop:"
+    assert make("raftkv://h1:1/shop", namespace="shop").namespace == b"shop"
+
+
+@pytest.mark.parametrize("variable", ["RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS"])
+def test_the_variable_takes_the_same_urls_as_the_constructor(monkeypatch, variable):
+    monkeypatch.delenv("RAFTKV_ENDPOINTS", raising=False)
+    monkeypatch.setenv("RAFTKV_USER", "other")
+    monkeypatch.setenv("RAFTKV_PASSWORD", "from the variable")
+    url = "raftkv://web:pass@h1:1,h2:2/ns/?timeout=2&consistency=serializable&routing=any"
+    monkeypatch.setenv(variable, url)
+    assert AsyncClient().__getstate__() == AsyncClient(url).__getstate__()
+    assert AsyncClient(namespace="mine/").namespace == b"mine/"
+    assert AsyncClient("h3:3").namespace == b""
+    # The other variables supply what the URL leaves out.
+    monkeypatch.setenv(variable, "raftkv://h1:1/")
+    assert AsyncClient().__getstate__()["user"] == "other"
+    monkeypatch.setenv(variable, "raftkv://web@h1:1/")
+    assert AsyncClient().__getstate__().items() >= {"user": "web", "password": "from the variable"}.items()
+    monkeypatch.setenv(variable, "raftkv://web:secret@h1:1/shop")
+    with pytest.raises(ConfigError, match=f"^{variable}: the path 'shop' ends in a letter"):
+        AsyncClient()
 
 
 @pytest.mark.parametrize(
@@ -103,6 +130,9 @@ def test_arguments_override_a_url(make):
         ("raftkv://user:secret@h:x/", "port"),
         ("raftkv://user:secret@[::1", "url"),
         ("raftkv://user:secret/x@h:1/", "%2F"),
+        ("raftkv://user:1/secret@h:1", "ends in a letter or a digit"),
+        ("raftkv://user:secret@h:1/shop", "ends in a letter or a digit"),
+        ("raftkv://user:1?timeout=secret@h:1/", "%3F"),
         ("raftkv://user:x#secret@h:1/", "%23"),
         ("raftkv://user:1?secret@h:1/", "%3F"),
         ("raftkv://user:secret%ff@h:1/", "password: is not UTF-8"),

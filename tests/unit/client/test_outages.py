@@ -7,13 +7,24 @@ The nodes are real. The network and the clocks are simulated, so these addresses
 """
 
 import asyncio
+import copy
 import logging
 import pickle
 
 import pytest
 
-from raftkv.client import AsyncClient, DeadlineExceeded, NoLeaderInTime, OutcomeUnknown, RaftkvError, Retry, Unavailable
-from raftkv.client.connections import local_cluster
+from raftkv.client import (
+    AsyncClient,
+    Client,
+    ConfigError,
+    DeadlineExceeded,
+    NoLeaderInTime,
+    OutcomeUnknown,
+    RaftkvError,
+    Retry,
+    Unavailable,
+)
+from raftkv.client.connections.agreement import Choice
 from raftkv.client.connections.local_cluster import LocalNodes
 from raftkv.common import supervisor_record
 from raftkv.local.layout import Layout, NodeSpec
@@ -124,20 +135,68 @@ async def test_a_cluster_at_other_addresses_is_named_and_not_used(virtual, tmp_p
         pytest.param({}, None, id="the server is the local cluster"),
         pytest.param({"host": "0.0.0.0"}, None, id="the local cluster listens on all addresses"),
         pytest.param({"base_port": 3379, "runs": False}, None, id="the local cluster is stopped"),
+        pytest.param(None, None, id="there is no local cluster"),
         pytest.param({"base_port": 3379}, "127.0.0.1:2379", id="the program has named the server"),
     ],
 )
-async def test_the_server_at_the_default_address_is_no_surprise(
-    virtual, tmp_path, caplog, monkeypatch, state_file, endpoints
-):
-    """A client warns if it reaches another server while a local cluster runs elsewhere. None of these cases is that."""
-    # The warning is logged only once per process, so forget whether an earlier test has caused it.
-    monkeypatch.setattr(local_cluster, "_reported", {})
-    await cluster_up(virtual, tmp_path)
-    save_state_file(tmp_path, **state_file)
+async def test_the_server_at_the_default_address_is_no_surprise(virtual, tmp_path, state_file, endpoints):
+    """A client refuses another server while a local cluster runs elsewhere. None of these cases is that."""
+    await virtual.start(1)
+    if state_file is not None:
+        save_state_file(tmp_path, **state_file)
     async with AsyncClient(endpoints) as client:
         await client.put("k", "1")
-    assert "no endpoints were given" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param(lambda client: client.put("k", "1"), id="put"),
+        pytest.param(lambda client: client.with_options(retry=None).put("k", "1"), id="put without a session"),
+        pytest.param(lambda client: client.maintenance.defragment(), id="a call to one node"),
+    ],
+)
+async def test_another_server_at_the_default_address_is_refused(virtual, tmp_path, call):
+    """The local cluster starts after the client is created. The refusal also outlasts the local cluster."""
+    (other,) = await virtual.start(1)
+    async with AsyncClient() as client:
+        save_state_file(tmp_path, 3379)
+        text = await error_of(call(client), ConfigError)
+        await asyncio.sleep(1)
+        save_state_file(tmp_path, 3379, runs=False)
+        assert await error_of(call(client), ConfigError) == text
+    assert "`export RAFTKV_ENDPOINTS=127.0.0.1:3379,127.0.0.1:3381,127.0.0.1:3383`" in text
+    assert "`export RAFTKV_ENDPOINTS=127.0.0.1:2379`" in text
+    async with virtual.client(other) as client:
+        assert await client.get("k") is None
+
+
+async def test_a_copy_refuses_the_other_server_too(virtual, tmp_path):
+    await virtual.start(1)
+    original = AsyncClient()
+    copies = [
+        copy.copy(original),
+        pickle.loads(pickle.dumps(original)),
+        copy.copy(Client()).async_client,
+        pickle.loads(pickle.dumps(Client())).async_client,
+    ]
+    save_state_file(tmp_path, 3379)
+    for each in copies:
+        async with copy.copy(each) as client:
+            assert "not that of your local cluster" in await error_of(client.put("k", "1"), ConfigError)
+
+
+async def test_a_client_keeps_its_server_if_a_local_cluster_starts_after_the_first_connection(virtual, tmp_path):
+    """The decision also holds for a new connection, and for a copy of the client."""
+    (other,) = await virtual.start(1)
+    async with AsyncClient() as client:
+        await client.put("k", "1")
+        save_state_file(tmp_path, 3379)
+        await other.crash()
+        other.start()
+        await client.put("k", "2")
+        async with copy.copy(client) as copied:
+            await copied.put("k", "3")
 
 
 async def test_a_local_cluster_that_needs_tls_says_so(virtual, tmp_path):
@@ -337,7 +396,9 @@ async def test_a_leader_is_announced_once_per_term(virtual):
         await client.put("k", "1")
         await asyncio.sleep(1)
         # Make the client learn the id again, as if the put had been answered before any status request.
-        client._context.pool.view.cluster_id = 0
+        agreement = client._context.pool.view.agreement
+        agreement.cluster = None
+        agreement.phase = Choice.UNBOUND
         client._context.pool.view._effects.find_leader()
         await asyncio.sleep(1)
         assert client._context.pool.view.cluster_id

@@ -141,8 +141,8 @@ async def test_one_endpoint_gets_everything(fake_cluster, make_client):
 
 
 async def test_a_node_of_another_cluster_is_not_used(fake_cluster, make_client, caplog):
-    """The two nodes report different cluster IDs. The client keeps to the cluster of the node that answers first."""
-    client = make_client(fake_cluster.nodes[0], fake_cluster.nodes[1])
+    """The second node reports another cluster ID. The client keeps to the cluster of the other two."""
+    client = make_client()
     original = fake_cluster.nodes[1].fill
 
     def foreign(header):
@@ -153,8 +153,7 @@ async def test_a_node_of_another_cluster_is_not_used(fake_cluster, make_client, 
     await settled(client)
     for _ in range(5):
         await client.put("k", "v")
-    used = [node.count("Put") for node in fake_cluster.nodes[:2]]
-    assert sorted(used) == [0, 5]
+    assert [node.count("Put") for node in fake_cluster.nodes] == [5, 0, 0]
     assert "another cluster" in caplog.text
 
 
@@ -193,24 +192,19 @@ async def test_the_status_of_a_node_of_another_cluster_does_not_hide_the_leader(
 
 
 @pytest.mark.usefixtures("table")
-async def test_the_term_of_a_node_is_forgotten_if_it_proves_to_be_of_another_cluster(fake_cluster, make_client):
-    """A read fails over to the foreign node before its status has arrived, so the client first adopts its term."""
+async def test_a_call_does_not_fail_over_to_a_node_that_has_not_reported_its_cluster(fake_cluster, make_client):
+    """The read fails once at our node. The foreign node is connected, but its status has not arrived."""
     ours, foreign = fake_cluster.nodes[:2]
     move_to_another_cluster(foreign, term=50)
-    foreign.script = holding(answer := asyncio.Event(), "Status", "MemberList")
+    foreign.script = holding(asyncio.Event(), "Status", "MemberList")
     leaders = []
     client = make_client(ours, foreign, event_hooks={"leader": leaders.append})
     await settled(client)
     ours.script = failing(UNAVAILABLE, "gone", times=1)
     await client.range("k", prefix=True)
-    assert leaders[-1].term == 50
-    answer.set()
-    await eventually(lambda: leaders[-1] == LeaderSeen(1, 2, ours.endpoint))
-    ours.calls.clear()
-    foreign.calls.clear()
-    await client.range("k", prefix=True)
-    assert ours.count("Range") == 1
+    assert ours.count("Range") == 2
     assert foreign.count("Range") == 0
+    assert leaders == [LeaderSeen(1, 2, ours.endpoint)]
 
 
 async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(fake_cluster, make_client, caplog):
