@@ -15,8 +15,8 @@ import click
 from raftkv.common import journal
 
 _CAUSE = (
-    "so a read can miss a write. Most likely, nodes were first started without --initial-cluster, and each has formed "
-    "a cluster of its own; otherwise --endpoints has a wrong address"
+    "which share no data. Most likely, nodes were first started without --initial-cluster, and each has formed a "
+    "cluster of its own; otherwise --endpoints has a wrong address"
 )
 
 

@@ -148,6 +148,8 @@ class LeaderSearch:
             self._is_status_denied = True
             self.ask_all()
         elif code == "UNAVAILABLE":
+            if view.agreement.is_stranger(endpoint):
+                endpoint.connect_error = error.details() or ""
             # Without a quorum, etcd fails a linearizable read of the member list, but still serves stale reads.
             view.on_no_report(endpoint, NoReport.MUTE if self._is_status_denied else NoReport.DOWN)
         elif was_logged_in and token is login.metadata:

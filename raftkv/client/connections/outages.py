@@ -102,8 +102,9 @@ class Outages:
         parts = ["the endpoints have not shown which cluster to use"]
         if agreement.reports:
             parts.append(f"they report {agreement.describe()}")
-        if missing := [each.address for each in pool.view.nodes if each not in agreement.reports]:
-            parts.append(f"no status from {self._list(missing)}")
+        if missing := [each for each in pool.view.nodes if each not in agreement.reports]:
+            parts.append(f"no status from {self._list(each.address for each in missing)}")
+            parts.extend(dict.fromkeys(each.connect_error for each in missing if each.connect_error))
         return "; ".join(parts)
 
     def _remedies(self) -> Iterable[str]:
