@@ -148,7 +148,7 @@ class ClusterView(Generic[NodeT]):
         return any(flags) and self._any_proven(
             [
                 each
-                for each in self._trusted_nodes()
+                for each in self._failover_nodes()
                 if each.unhealthy_flags() < flags and not each.suspect and (node.suspect or each.breaker.would_admit())
             ]
         )
@@ -163,7 +163,7 @@ class ClusterView(Generic[NodeT]):
 
     def has_alternative(self, tried: Collection[NodeT]) -> bool:
         """Return whether a connected node that is not in `tried` is at least as healthy as every other node."""
-        usable = self._trusted_nodes()
+        usable = self._failover_nodes()
         return bool(usable) and min(usable, key=lambda node: self._rank(node, None, tried)) not in tried
 
     def is_status_inconclusive(self, node: NodeT) -> bool:
@@ -188,7 +188,7 @@ class ClusterView(Generic[NodeT]):
         leader = self.leader()
         if wants_leader is None or leader is None or (node is leader) is wants_leader:
             return False
-        nodes = self._trusted_nodes()
+        nodes = self._failover_nodes()
         targets = [each for each in nodes if (each is leader) is wants_leader and each.kind is not _ETCD]
         return self._any_proven([each for each in targets if each.is_healthy()])
 
@@ -201,7 +201,7 @@ class ClusterView(Generic[NodeT]):
         if previous and not avoid and previous.breaker.state is _CLOSED and previous.is_ready():
             return previous
         wants_leader = prefers_leader(purpose, self._routing, is_etcd=self.is_etcd)
-        ranks = {node: self._rank(node, wants_leader, avoid) for node in self._nodes_for(purpose)}
+        ranks = {node: self._rank(node, wants_leader, avoid) for node in self._nodes_for(purpose, avoid)}
         if not ranks:
             return None
         best = [node for node, rank in ranks.items() if rank == min(ranks.values())]
@@ -217,18 +217,29 @@ class ClusterView(Generic[NodeT]):
             self._choices[purpose] = choice
         return choice
 
-    def _nodes_for(self, purpose: RoutingPurpose) -> list[NodeT]:
+    def _nodes_for(self, purpose: RoutingPurpose, avoid: Collection[NodeT]) -> list[NodeT]:
         """Return the nodes that may get a request, given how far the client is in choosing its cluster."""
         agreement = self.agreement
         usable = [node for node in self.nodes if node.is_usable()]
         if agreement.is_open:
-            return agreement.trusted(usable) or (usable if purpose is RoutingPurpose.LOGIN else [])
+            return self._failover_nodes() if purpose is RoutingPurpose.LOGIN else agreement.trusted(usable)
         if purpose is RoutingPurpose.LOGIN and agreement.phase in (Choice.WAITING, Choice.SPLIT):
-            return agreement.wanting_login(usable) or usable
+            wanting = agreement.wanting_login(usable)
+            return [node for node in wanting if node.is_healthy() and node not in avoid] or usable
         return usable if purpose is RoutingPurpose.INSPECTION and agreement.phase is Choice.SPLIT else []
 
-    def _trusted_nodes(self) -> list[NodeT]:
-        return self.agreement.trusted([node for node in self.nodes if node.is_usable()])
+    def _failover_nodes(self) -> list[NodeT]:
+        """Return the connected nodes to which a call or a login can move.
+
+        If no trusted node is healthy, a login must be able to move to a node that reports its cluster only afterwards.
+        """
+        usable = [node for node in self.nodes if node.is_usable()]
+        trusted = self.agreement.trusted(usable)
+        if not (trusted and self.agreement.is_open):
+            return usable
+        if any(node.is_healthy() for node in trusted):
+            return trusted
+        return trusted + [node for node in self.agreement.wanting_login(usable) if node not in trusted]
 
     def _rank(self, node: NodeT, wants_leader: bool | None, avoid: Collection[NodeT]) -> tuple[int, ...]:
         """Return the sort key by which `pick` chooses a node. The lowest key wins.

@@ -182,7 +182,7 @@ async def test_a_login_leaves_a_member_that_fails_after_the_handshake(network, f
         pool = client._context.pool
         # This state means that the member has answered, but has no health service for the client.
         await eventually(lambda: all(each.health is Health.SERVICE_UNKNOWN for each in pool.endpoints))
-        sick = followers[pool.view.pick(RoutingPurpose.STALE_READ).address]
+        sick = followers[pool.view.pick(RoutingPurpose.LOGIN).address]
         if fault == "frozen":
             await cluster.pause(sick)
         else:

@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.client import AsyncClient, ConfigError, Unavailable
 from raftkv.client.connections import timing
+from tests.unit.client.application import like_tls
 
 SEVERAL = "belong to different clusters"
 
@@ -93,6 +94,13 @@ async def test_a_client_that_starts_before_both_clusters_hears_both(virtual, clu
     assert [type(each) for each in await puts] == [ConfigError] * 6
     for client in clients:
         await client.close()
+
+
+async def test_a_client_with_tls_dials_all_endpoints_before_it_chooses(virtual, monkeypatch):
+    """With TLS, a client begins with one connection."""
+    async with virtual.client(*await alone(virtual, 1, 2), **like_tls(monkeypatch)) as client:
+        with pytest.raises(ConfigError, match=SEVERAL):
+            await client.put("k", "v")
 
 
 async def test_clusters_with_the_same_id_are_told_apart(virtual):
