@@ -27,7 +27,6 @@ from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from raftkv._pb.maintenance_pb2 import StatusResponse
-from raftkv.client.connections.addresses import plain_address
 from raftkv.client.connections.node import Node
 
 NodeT = TypeVar("NodeT", bound=Node)
@@ -92,7 +91,7 @@ class Report:
     # True if etcd has shown that it has a leader, without naming it.
     has_hidden_leader: bool = False
     lineage_id: int = 0
-    # The addresses of the other members, from `plain_address`, if the node's member list is valid for this client.
+    # The client's endpoints that the node's member list names as other members.
     peers: frozenset[str] = frozenset()
 
     @property
@@ -354,9 +353,7 @@ class Agreement(Generic[NodeT]):
         """Return how many endpoints have reported the cluster, or have no report and are in its member list."""
         reporters = self._reporters(cluster)
         peers = {address for node in reporters for address in self.reports[node].peers}
-        return sum(
-            node in reporters if node in self.reports else plain_address(node.address) in peers for node in self._voters
-        )
+        return sum(node in reporters if node in self.reports else node.address in peers for node in self._voters)
 
     def _has_majority(self, cluster: ClusterIdentity) -> bool:
         return 2 * self._support(cluster) > len(self._voters)

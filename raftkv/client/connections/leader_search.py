@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
@@ -120,7 +120,7 @@ class LeaderSearch:
             return False
         report = replace(view.agreement.reports.get(endpoint, Report(status)), status=status)
         if listed is not None:
-            report = Report(status, is_hidden, listed.history, _peers_in(listed, endpoint.address))
+            report = Report(status, is_hidden, listed.history, _peers_in(listed, endpoint, view.nodes))
         view.on_status(endpoint, report, generation)
         members.name_endpoints()
         return True
@@ -245,14 +245,17 @@ async def _ask(
         return await endpoint.unary(method)(request, timeout=timeout_s, metadata=headers)
 
 
-def _peers_in(response: MemberListResponse, address: str) -> frozenset[str]:
-    """Return the client addresses of the other members, or none unless the node advertises `address` itself.
+def _peers_in(response: MemberListResponse, sender: Endpoint, endpoints: Sequence[Endpoint]) -> frozenset[str]:
+    """Return the addresses of the `endpoints` that other members advertise, if `sender` advertises its own.
 
     Behind a port mapping, an advertised address may lead this client to an entirely different server.
     """
     urls = {member.ID: set(map(plain_address, member.clientURLs)) for member in response.members}
     own = urls.pop(response.header.member_id, set())
-    return frozenset().union(*urls.values()) - own if plain_address(address) in own else frozenset()
+    if plain_address(sender.address) not in own:
+        return frozenset()
+    others = set[str]().union(*urls.values()) - own
+    return frozenset(each.address for each in endpoints if plain_address(each.address) in others)
 
 
 def status_from_members(response: MemberListResponse) -> StatusResponse:
