@@ -311,9 +311,6 @@ class ClusterView(Generic[NodeT]):
     def on_disconnected(self, node: NodeT) -> None:
         """Record that the connection to the node has broken, or that the node is closing it gracefully."""
         node.health = Health.UNKNOWN
-        if node.kind is _ETCD and self.any_ready():
-            # Move the streams away, because a stopping etcd waits for them to end before it transfers its leadership.
-            self._effects.move_streams(node)
         if {other.kind for other in self.nodes if other.is_usable()} == {_ETCD}:
             # Every node that is still connected offers only etcd's API, as a proxy in front of raftkv may do.
             self.kind = _ETCD

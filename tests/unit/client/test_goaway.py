@@ -12,6 +12,8 @@ from collections import Counter
 import pytest
 
 from tests.unit.client.balancing_proxy import Proxy
+from tests.unit.client.fake_cluster import settled
+from tests.unit.client.leasing import FakeEtcd, LeasingCluster
 
 STREAMS_MAX = 20
 
@@ -167,3 +169,26 @@ async def test_watches_leave_a_node_at_its_own_address(virtual, fault):
             follower.loop.stall(100)
         async with asyncio.timeout(4):
             await assert_each_watch_reports_a_put(watches, client)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True], ids=["keeps listening", "is stopping"])
+async def test_a_watch_on_etcd_moves_after_a_goaway_only_if_the_node_is_stopping(virtual, make_client, is_stopping):
+    """A stopping etcd waits for its streams. But a watch that always moved could use up two proxies in turn."""
+    cluster = LeasingCluster()
+    cluster.nodes = [FakeEtcd(cluster, member_id) for member_id in (1, 2)]
+    for node in cluster.nodes:
+        await node.start()
+    client = make_client(*cluster.nodes)
+    await settled(client)
+    async with client.watch("key") as watch:
+        serving = cluster.node_of(watch.endpoint)
+        if is_stopping:
+            virtual.network.firewalled.add(serving.endpoint)
+        for connection in list(serving._server._connections):
+            connection.go_away()
+        await asyncio.sleep(0.2)
+        assert serving.watches == (0 if is_stopping else 1)
+        assert sum(node.count("Watch") for node in cluster.nodes) == (2 if is_stopping else 1)
+    await client.close()
+    for node in cluster.nodes:
+        await node.stop()
