@@ -9,7 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 from raftkv.client.read_back import ARRAYS, SCALARS, fields_of, stored_names
 
@@ -124,10 +124,13 @@ def _leaves(value: Any) -> Iterator[Any]:
         yield value
 
 
-def lost_subclass_fields(value: Any, plain: Any, path: str, to_plain: Callable[[Any], Any]) -> Iterator[LostPart]:
+def lost_subclass_fields(
+    value: Any, plain: Any, path: str, to_plain: Callable[[Any], Any], declared: Any = None
+) -> Iterator[LostPart]:
     """Yield the objects in `value` of which `plain`, the dump of `value`, has only the fields of a base class.
 
-    pydantic dumps an object as the class that its field declares, even if the object is of a subclass.
+    pydantic dumps an object as the class that its field declares, even if the object is of a subclass. If the field's
+    annotation, `declared`, names the object's own class, only a serializer of the user's can have left fields out.
     """
     parts: Iterable[tuple[str, Any, Any]] = ()
     kind: type = type(value)
@@ -141,7 +144,11 @@ def lost_subclass_fields(value: Any, plain: Any, path: str, to_plain: Callable[[
     elif "root" in names and getattr(value, "__pydantic_root_model__", False):
         parts = [("", value.root, plain)]
     elif isinstance(plain, dict):
-        if len(plain) < len(names) and (base := _dumped_base(value, plain, to_plain)):
+        if (
+            len(plain) < len(names)
+            and not _names_class(declared, kind)
+            and (base := _dumped_base(value, plain, to_plain))
+        ):
             problem = f"would lose the fields that {kind.__name__} adds to {base.__name__}"
             yield LostPart(path, f"{problem}; declare it with `SerializeAsAny`, or convert it to {base.__name__}")
         parts = [
@@ -149,8 +156,14 @@ def lost_subclass_fields(value: Any, plain: Any, path: str, to_plain: Callable[[
             for name, stored in names.items()
             if type(plain.get(stored)) not in SCALARS
         ]
+    fields = getattr(kind, "model_fields", {})
     for step, part, dumped in parts:
-        yield from lost_subclass_fields(part, dumped, path + step, to_plain)
+        annotation = declared if names is None else getattr(fields.get(step[1:]), "annotation", None)
+        yield from lost_subclass_fields(part, dumped, path + step, to_plain, annotation)
+
+
+def _names_class(annotation: Any, kind: type) -> bool:
+    return annotation is kind or any(_names_class(argument, kind) for argument in get_args(annotation))
 
 
 def _dumped_base(record: Any, plain: dict[str, Any], to_plain: Callable[[Any], Any]) -> type | None:

@@ -14,14 +14,18 @@ from typing import Final, NamedTuple
 from raftkv._pb.maintenance_pb2 import AlarmRequest, SnapshotRequest, StatusRequest
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import NodeCall, call_endpoint, prepare_stream
+from raftkv.client.connections.agreement import Choice
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.grace import Role, requests_as
-from raftkv.client.errors import AuthError, Closed, RaftkvError, Unavailable
+from raftkv.client.connections.pool import Pool
+from raftkv.client.errors import AuthError, Closed, ConfigError, RaftkvError, Unavailable
 from raftkv.client.methods import ALARM, SNAPSHOT, STATUS
 from raftkv.client.options import TimeoutArg
 
 CHECK_S: Final = 10.0
 """How long a node may take to answer before the next one is tried, if the client has no timeout."""
+# The longest wait for the endpoints to name their cluster. The nodes are then tried anyway, to report their errors.
+CHOICE_S: Final = 2.0
 # A node that fails with one of these codes sends no stale snapshot either.
 _REFUSALS: Final = ("NO_BACKUP", "NO_SPACE", "OUT_OF_SERVICE")
 
@@ -48,11 +52,13 @@ async def stream_snapshot(
     failures: dict[Endpoint, RaftkvError] = {}
     # `prepare_stream` logs in, and picks a node if none is named.
     stream = await prepare_stream(context, named[0] if named else None, timeout)
+    if len(named) > 1:
+        await _wait_for_choice(context.pool)
     while True:
         has_sent = False
         try:
             await _check_node(context, stream, request, len(_untried(context, named, failures)))
-            if stream.endpoint.is_in_other_cluster and not named:
+            if stream.endpoint.is_in_other_cluster and len(named) != 1:
                 raise Unavailable("the node belongs to another cluster", endpoint=stream.endpoint.address, attempts=1)
             async with contextlib.aclosing(stream.responses(SNAPSHOT, request)) as responses:
                 async for response in responses:
@@ -71,6 +77,19 @@ async def stream_snapshot(
                 _explain(error, failures, stale_option if request.linearizable else "")
                 raise
             stream = stream.at(untried[0])
+
+
+async def _wait_for_choice(pool: Pool) -> None:
+    """Wait briefly until the endpoints have shown their cluster. Raise ConfigError if they belong to several."""
+    agreement = pool.view.agreement
+
+    def is_settled() -> bool:
+        are_all_down = all(each.connect_error and not each.is_ready() for each in pool.endpoints)
+        return agreement.phase is not Choice.WAITING or are_all_down
+
+    await pool.wait_until(is_settled, CHOICE_S)
+    if problem := agreement.problem():
+        raise ConfigError("endpoints", problem)
 
 
 def _untried(context: ClientContext, named: list[Endpoint], failures: dict[Endpoint, RaftkvError]) -> list[Endpoint]:

@@ -34,6 +34,7 @@ from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import RaftkvError
 from raftkv.client.methods import RANGE
 from raftkv.client.options import Timeout
+from raftkv.rpc.channel import CONNECTING, IDLE
 
 # The share of the time limit that the linearizable read gets. The serializable read gets the rest.
 EXACT_READ_SHARE: Final = 0.8
@@ -111,13 +112,19 @@ class PinnedStart(WatchStart):
     @cancel_on_caller_deadline
     async def _wait_for_reads(self, pool: Pool, began_at: float, limit_s: float) -> None:
         async with pool.shutdown:
-            has_ended = await _run_until(
-                hedged(pool, partial(self._read, pool, serializable=False)),
-                began_at + EXACT_READ_SHARE * limit_s,
-                lambda: pool.view.lacks_quorum or _is_unreachable(pool),
-            )
-            if not has_ended:
-                await _run_until(self._read(pool, serializable=True), began_at + limit_s, lambda: _is_unreachable(pool))
+            await self._try_reads(pool, began_at, limit_s, partial(_is_unreachable, pool))
+            # The client pauses between its dials, so a node may have come back since the last one.
+            if not self._revision and _is_unreachable(pool) and await _accepts_connections(pool, began_at + limit_s):
+                await self._try_reads(pool, began_at, limit_s, lambda: False)
+
+    async def _try_reads(self, pool: Pool, began_at: float, limit_s: float, is_futile: Callable[[], bool]) -> None:
+        has_ended = await _run_until(
+            hedged(pool, partial(self._read, pool, serializable=False)),
+            began_at + EXACT_READ_SHARE * limit_s,
+            lambda: pool.view.lacks_quorum or is_futile(),
+        )
+        if not has_ended:
+            await _run_until(self._read(pool, serializable=True), began_at + limit_s, is_futile)
 
     async def _read(self, pool: Pool, *, serializable: bool) -> None:
         request = RangeRequest(key=self._key, count_only=True, serializable=serializable)
@@ -133,6 +140,24 @@ class PinnedStart(WatchStart):
 def _is_unreachable(pool: Pool) -> bool:
     """Return whether every endpoint has failed its last dial. A silent node does not count, as it may only be slow."""
     return all(each.connect_error and not each.is_ready() for each in pool.endpoints)
+
+
+async def _accepts_connections(pool: Pool, deadline: float) -> bool:
+    """Dial every endpoint once more, and return whether one of them has connected before `deadline`."""
+    probes = [pool.new_endpoint(address, paces_dials=False) for address in pool.addresses]
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                for probe in probes:
+                    probe.connectivity(connect=True)
+                for probe in probes:
+                    while (state := probe.connectivity()) in (IDLE, CONNECTING):
+                        await probe.wait_for_state_change(state)
+                    if probe.is_ready():
+                        break
+        return any(probe.is_ready() for probe in probes)
+    finally:
+        await asyncio.gather(*(probe.channel.close() for probe in probes))
 
 
 async def _run_until(work: Coroutine[Any, Any, None], deadline: float, is_futile: Callable[[], bool]) -> bool:

@@ -38,6 +38,19 @@ def test_a_command_that_needs_one_cluster_fails(endpoints, words):
     assert all(text in done.stderr for text in ("belong to different clusters", *endpoints))
 
 
+def test_a_backup_comes_from_the_cluster_with_most_endpoints_or_from_none(endpoints, tmp_path):
+    """The command tries its endpoints in their order. The second node is given with one address, and then with two."""
+    words = ("--timeout=30s", "snapshot", "save", str(tmp_path / "backup"))
+    refused = run_raftkv("--endpoints", ",".join(endpoints), *words)
+    assert "belong to different clusters" in refused.stderr
+    assert not list(tmp_path.iterdir())
+
+    run_raftkv("--endpoints", endpoints[1], "--timeout=30s", "put", "only-in-the-second", "", code=0)
+    majority = [*endpoints, endpoints[1].replace("127.0.0.1", "localhost")]
+    run_raftkv("--endpoints", ",".join(majority), *words, code=0)
+    assert b"only-in-the-second" in (tmp_path / "backup").read_bytes()
+
+
 @pytest.mark.parametrize("words", ["status --cluster", "health --cluster"])
 def test_a_command_that_lists_the_members_to_ask_still_works(endpoints, words):
     assert ask_raftkv(",".join(endpoints), *words.split())[0] == 0

@@ -103,6 +103,26 @@ async def test_a_watch_that_is_created_while_the_cluster_is_down_starts_when_it_
         await reader.close()
 
 
+@pytest.mark.parametrize("down_for_s", [8, 8.3, 8.6])
+async def test_a_watch_that_is_created_before_its_client_has_reconnected_misses_nothing(virtual, down_for_s):
+    """The node is back and serves a new client, while the reader still pauses between its dials."""
+    [member] = await virtual.start(1)
+    async with virtual.client() as reader:
+        await reader.put("job", "pending")
+        await member.crash()
+        await asyncio.sleep(down_for_s)
+        member.start()
+        await asyncio.sleep(0.05)
+        async with virtual.client() as writer:
+            await writer.put("other", "")
+
+            watch = await create_watch(reader, "job")
+            await writer.put("job", "done")
+            await asyncio.sleep(5)
+
+        assert await next_text(watch) == "done"
+
+
 async def test_a_frozen_cluster_delays_the_creation_by_a_bounded_time(virtual):
     [member] = await virtual.start(1)
     async with virtual.client(timeout=None) as client:

@@ -164,6 +164,7 @@ class Puppy(Pet):
         (Pet | Dog, Dog(), {"petName": "Rex", "breed": "collie"}),
         (Pet, Puppy(), {"petName": "Rex"}),
         (Annotated[Dog, pydantic.PlainSerializer(lambda dog: {"id": 7})], Dog(), {"id": 7}),
+        (Annotated[Dog, pydantic.PlainSerializer(lambda dog: {"petName": "Rex"})], Dog(), {"petName": "Rex"}),
     ],
 )
 def test_a_model_may_store_such_a_part_in_its_own_way(kind, value, stored):
