@@ -7,6 +7,7 @@ when that one ends. `eventually` polls a condition, and fails the test after a m
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -286,6 +287,28 @@ async def test_calls_that_wait_behind_a_refused_call_begin(open_channel: Any) ->
             refused, *others = await asyncio.gather(*calls, return_exceptions=True)
             assert refused.code() is grpc.StatusCode.UNAVAILABLE
             assert others == [b"a"] * 2
+        finally:
+            await channel.close()
+
+
+async def test_waiting_calls_outlast_a_goaway_after_every_few_calls(open_channel: Any) -> None:
+    """The server retires each connection after 20 calls, as nginx does with a low `keepalive_requests`."""
+
+    def accept() -> Connection:
+        numbers = itertools.count(1)
+
+        def on_call(call: Any) -> None:
+            call.set_message_handler(call.respond)
+            if next(numbers) == 20:
+                connection.go_away()
+
+        connection = Connection(Limits(calls_max=1), on_call=on_call)
+        return connection
+
+    async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
+        channel = open_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        try:
+            assert await asyncio.gather(*(echo(channel)(b"a", timeout=60) for _ in range(200))) == [b"a"] * 200
         finally:
             await channel.close()
 
