@@ -27,6 +27,8 @@ LOG: Final = logging.getLogger("raftkv")
 # After a cancellation, the remaining `before_close` callbacks and `delay_close` tasks get this long. They may have
 # writes to flush, but they must not keep the locks from being released.
 CANCELLED_WORK_S: Final = 1.0
+# The background job writes its releases to the socket within this many iterations of the event loop.
+SENDING_TURNS: Final = 8
 
 
 class ClosingPool(Protocol):
@@ -76,7 +78,15 @@ class Closing:
                 await self._close_pool(grace_s)
                 raise
             await self._close_pool(grace_s)
-        except asyncio.CancelledError, KeyboardInterrupt, SystemExit:
+        except asyncio.CancelledError:
+            self._hand_over()
+            # A program that runs its own event loop may close it as soon as this call ends. So let the job send the
+            # releases first, which needs no timer and no response. anyio repeats its cancellation at each turn.
+            for _ in range(SENDING_TURNS if self._job is not None else 0):
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0)
+            raise
+        except KeyboardInterrupt, SystemExit:
             self._hand_over()
             raise
 

@@ -149,6 +149,10 @@ class WriteBehind(Generic[V]):
                     error = await self._write_all()
         except TimeoutError:
             error = TimeoutError(f"the source took more than {CLOSE_TIMEOUT_S:g} s")
+        except asyncio.CancelledError:
+            # The client finishes a cancelled close in the background, which must include this flush.
+            self._client.before_close(partial(self._flush_before_close))
+            raise
         self._warn_of_loss(repr(error))
 
     def _warn_of_loss(self, reason: str) -> None:

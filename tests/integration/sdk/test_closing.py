@@ -58,7 +58,8 @@ async def test_a_snapshot_download_finishes(endpoints, transport):
     assert await snapshot
 
 
-def test_a_cancelled_close_releases_its_lock_although_the_event_loop_ends_next(endpoints, raftkv_namespace):
+@pytest.mark.parametrize("ending", ["asyncio.run", "the loop just stops"])
+def test_a_cancelled_close_releases_its_lock_although_the_event_loop_ends_next(endpoints, raftkv_namespace, ending):
     async def main():
         with anyio.CancelScope() as scope:
             async with AsyncClient(endpoints, namespace=raftkv_namespace, timeout=30) as client:
@@ -66,10 +67,11 @@ def test_a_cancelled_close_releases_its_lock_although_the_event_loop_ends_next(e
                 scope.cancel()
         assert scope.cancelled_caught
 
-    asyncio.run(main())
-
-    with Client(endpoints, namespace=raftkv_namespace, timeout=30) as other:
-        assert other.lock("lock").holder() is None
+    with asyncio.Runner() as runner, Client(endpoints, namespace=raftkv_namespace, timeout=30) as other:
+        runner.run(main())
+        if ending == "asyncio.run":
+            runner.close()
+        until(lambda: other.lock("lock").holder() is None)
 
 
 def test_a_blocking_update_finishes_while_another_thread_closes_the_client(endpoints, raftkv_namespace):

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv import Closed
 from raftkv.client import ConnectionState
+from raftkv.recipes import Cache
 
 TTL_S = 600
 
@@ -23,7 +24,7 @@ async def cancel_at_every_wait(coroutine, after_turns=1):
     task = asyncio.create_task(coroutine)
     for _ in range(after_turns):
         await asyncio.sleep(0)
-    for _ in range(3):
+    for _ in range(12):
         task.cancel()
         await asyncio.sleep(0)
     assert task.cancelled()
@@ -129,3 +130,28 @@ async def test_a_cancelled_close_finishes_although_all_tasks_are_cancelled_next(
 
     assert asyncio.all_tasks() == tasks
     assert await is_free(virtual, "held")
+
+
+async def test_a_close_that_is_cancelled_during_a_flush_still_tells_the_other_caches(virtual):
+    """The source needs half a second for the buffered write, and the close is cancelled in the middle of it."""
+    source = {"key": "old"}
+
+    async def load(key):
+        return source[key]
+
+    async def store(key, value):
+        await asyncio.sleep(0.5)
+        source[key] = value
+
+    await virtual.start(1)
+    client = virtual.client()
+    await client.connect()
+    async with virtual.client() as other, Cache(other, "cache", load) as reader:
+        await Cache(client, "cache", load, store=store, write_behind=60).put("key", "new")
+        closing = asyncio.create_task(client.close())
+        await asyncio.sleep(0.1)
+        closing.cancel()
+        await asyncio.sleep(0.1)
+        assert await reader.get("key") == "old"
+        await asyncio.sleep(2)
+        assert await reader.get("key") == "new"
