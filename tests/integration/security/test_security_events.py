@@ -99,7 +99,8 @@ def test_refusals_are_counted_on_every_path_and_logged_at_a_bounded_rate(nodes):
     # The name of an unknown user is left out, because it may be a password.
     assert {each["user"] for each in logged(nodes, "login_failed")} == {"shop", ""}
     denied = logged(nodes, "call_denied", user="shop")
-    assert {each["method"] for each in denied} == {"Put", "AuthDisable", "Watch"}
+    # The blocking `watch` first reads the revision of its key.
+    assert {each["method"] for each in denied} == {"Put", "AuthDisable", "Range", "Watch"}
     assert len(denied) < 10
     assert metric(nodes.client["n1"], "raftkv_auth_failures_total", event="call_denied") >= 52
     assert not logged(nodes, "audit", method="AuthDisable")

@@ -327,7 +327,7 @@ async def test_answers_expire_and_ids_are_checked(client: AsyncClient) -> None:
     lease = (await client.get("n/.once/answers/a")).lease
     # An answer is kept for `keep` seconds, plus at most 10%.
     assert 1000 <= (await client.lease_info(lease)).remaining_s <= 1101
-    await client.revoke_lease(lease)
+    await client.revoke_lease(lease, force=True)
     assert [await call("a", 6), await call("a", 6)] == [2, 2]
 
 
