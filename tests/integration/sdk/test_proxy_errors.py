@@ -37,7 +37,7 @@ async def direct(node):
 
 @pytest.mark.parametrize(("kind", "retry"), [("etcd", Retry()), ("raftkv", None)])
 async def test_a_write_without_a_session_is_not_repeated_when_haproxy_loses_the_node(tmp_path, kind, retry):
-    """HAProxy refuses the stream although the node has applied the write, so the outcome is unknown."""
+    """HAProxy refuses the stream although the node has received the write, so the outcome is unknown."""
     async with AsyncLocalCluster(1, base_port=None, command=COMMANDS[kind]) as cluster:
         with (
             AnswerLost(cluster.endpoints[0], b"7001", closed=True) as link,
@@ -51,7 +51,8 @@ async def test_a_write_without_a_session_is_not_repeated_when_haproxy_loses_the_
                 await client.put("warm", "up", timeout=30)
                 with pytest.raises(OutcomeUnknown):
                     await client.put("key", "7001")
-                assert (await direct.get("key")).version == 1
+                # The node may also have dropped the request together with its connection.
+                assert [item.version for item in await direct.range("key", prefix=True)] in ([], [1])
 
 
 @pytest.mark.parametrize("transport", ["auto", "grpcio"])
