@@ -84,8 +84,7 @@ async def _wait_for_choice(pool: Pool) -> None:
     agreement = pool.view.agreement
 
     def is_settled() -> bool:
-        are_all_down = all(each.connect_error and not each.is_ready() for each in pool.endpoints)
-        return agreement.phase is not Choice.WAITING or are_all_down
+        return agreement.phase is not Choice.WAITING or pool.outages.has_every_dial_failed()
 
     await pool.wait_until(is_settled, CHOICE_S)
     if problem := agreement.problem():

@@ -53,6 +53,10 @@ class Outages:
             return self.unreachable()
         return self.no_quorum() if view.none_serves() else ""
 
+    def has_every_dial_failed(self) -> bool:
+        """Return whether every endpoint has failed its last dial. A silent node does not count."""
+        return all(each.connect_error and not each.is_ready() for each in self._pool.view.nodes)
+
     def no_quorum(self) -> str:
         """Return the error message for a cluster whose nodes respond, but cannot serve requests."""
         pool = self._pool

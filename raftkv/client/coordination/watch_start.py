@@ -111,10 +111,11 @@ class PinnedStart(WatchStart):
 
     @cancel_on_caller_deadline
     async def _wait_for_reads(self, pool: Pool, began_at: float, limit_s: float) -> None:
+        is_unreachable = pool.outages.has_every_dial_failed
         async with pool.shutdown:
-            await self._try_reads(pool, began_at, limit_s, partial(_is_unreachable, pool))
+            await self._try_reads(pool, began_at, limit_s, is_unreachable)
             # The client pauses between its dials, so a node may have come back since the last one.
-            if not self._revision and _is_unreachable(pool) and await _accepts_connections(pool, began_at + limit_s):
+            if not self._revision and is_unreachable() and await _accepts_connections(pool, began_at + limit_s):
                 await self._try_reads(pool, began_at, limit_s, lambda: False)
 
     async def _try_reads(self, pool: Pool, began_at: float, limit_s: float, is_futile: Callable[[], bool]) -> None:
@@ -135,11 +136,6 @@ class PinnedStart(WatchStart):
         with contextlib.suppress(RaftkvError):
             read = await invoke(pool, RANGE, request, purpose=purpose, timeout=Timeout(total=None), retry=Retry())
             self._revision = self._revision or max(seen, read.header.revision)
-
-
-def _is_unreachable(pool: Pool) -> bool:
-    """Return whether every endpoint has failed its last dial. A silent node does not count, as it may only be slow."""
-    return all(each.connect_error and not each.is_ready() for each in pool.endpoints)
 
 
 async def _accepts_connections(pool: Pool, deadline: float) -> bool:
