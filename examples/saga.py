@@ -31,7 +31,7 @@ def hotel(step: StepAttempt) -> None:
 
 with Client() as client:
     client.put(SEATS, "10")
-    seat = Step(partial(change_seats, -1), partial(change_seats, +1), name="seat")
+    seat = Step(partial(change_seats, -1), partial(change_seats, +1), name="seat", external=False)
     trips = Saga(client, "examples/trips", [seat, Step(hotel)], keep=3600)
     booked = 0
     for city in ("Oslo", "Venice", "Atlantis"):

@@ -86,7 +86,11 @@ class Shop:
         self.bank_port = bank_port
         self.bank_lines = Bulkhead(client, "bank", 20, service="shop", share=10, ttl=TTL_S)
         self.bank_retry = retry(idempotent=True, timeout=10, breaker=CircuitBreaker("bank", BreakerConfig(reset_s=1)))
-        steps = [Step(self.reserve, self.release), Step(self.charge, self.refund, external=True), Step(self.ship)]
+        steps = [
+            Step(self.reserve, self.release, external=False),
+            Step(self.charge, self.refund, external=True),
+            Step(self.ship, external=False),
+        ]
         self.orders = Saga(client, "orders", steps, ttl=TTL_S)
         self.place_once = once(client, key="request_id", fingerprint="order", name="place", ttl=TTL_S)(self.place)
 

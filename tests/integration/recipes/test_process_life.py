@@ -105,7 +105,8 @@ def test_a_failing_step_or_guarded_call_is_an_error_unless_expected(
     def fail(_: object) -> None:
         raise error
 
-    assert blocking.Saga(blocking_client, "s", [Step(fail, attempts=3, pause=0.001)]).run(1).status == "compensated"
+    step = Step(fail, attempts=3, pause=0.001, external=False)
+    assert blocking.Saga(blocking_client, "s", [step]).run(1).status == "compensated"
     # `guarded` calls `fail`. After one of the errors in `on`, it returns the result of the fallback `str` instead.
     guarded = SafeMode("m", on=(ValueError, NoLeader)).fallback(str)(fail)
     for _ in range(2):

@@ -326,7 +326,8 @@ def saga(app: App) -> None:
             raise recipes.StepRefused("card declined")
         step.write(app.once(f"{step.saga_id}/ended"))
 
-    orders = recipes.Saga(app.client, app.name, [recipes.Step(reserve, release), recipes.Step(charge)], ttl=TTL_S)
+    steps = [recipes.Step(reserve, release, external=False), recipes.Step(charge, external=False)]
+    orders = recipes.Saga(app.client, app.name, steps, ttl=TTL_S)
     app.stack.callback(app.start_thread(orders.work).join)
     app.stack.callback(orders.stop)
 

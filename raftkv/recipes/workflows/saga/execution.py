@@ -46,6 +46,10 @@ StepCaller: TypeAlias = Callable[[Callable[[StepAttempt], object], StepAttempt],
 Sleep: TypeAlias = Callable[[float], Awaitable[None]]
 
 
+class TooManyConflicts(RuntimeError):
+    """The step's function has returned `CONFLICTS_MAX` times in a row, but a required condition failed each time."""
+
+
 class Execution:
     """Runs one saga, from the moment this worker claims it until the worker releases or loses it."""
 
@@ -159,7 +163,7 @@ class Execution:
             finally:
                 attempt._close_and_release_locks()
             await pause_after_conflict(conflicts)
-        return RuntimeError(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
+        return TooManyConflicts(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
 
     async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
         """Store the state and the writes of a successful step. Return False if a condition of `attempt` fails.
@@ -207,7 +211,8 @@ def _state_after_failure(state: SagaState, step: Step, error: Exception) -> Saga
     """Return the state after `step` raised `error`: ready for a retry, compensating, or stuck.
 
     `NeedsPerson` asks for an operator. `StepRefused` means that the step had no effect and should not be retried.
-    `step.attempts` is the maximum number of attempts. An `external` step has side effects in another system.
+    `step.attempts` is the maximum number of attempts. An `external` step has side effects in another system. If
+    `external` is None, the user has not said whether it has any.
     """
     if isinstance(error, NeedsPerson) or (isinstance(error, StepRefused) and state.undoing):
         return saga_state.mark_stuck(state, str(error))
@@ -221,6 +226,10 @@ def _state_after_failure(state: SagaState, step: Step, error: Exception) -> Saga
         return state
     if state.undoing or (step.external and step.compensate is None):
         return saga_state.mark_stuck(state, text)
+    # Without `external`, neither way of compensating is safe. Skipping this step could leave its effect in place, and
+    # its compensation could undo writes that were never committed.
+    if step.external is None and not isinstance(error, TooManyConflicts):
+        return saga_state.mark_stuck(state, f"the action may have taken effect, and `external` is not set: {text}")
     # The side effects of an external step may have happened even though the step failed. So compensation starts with
     # that step itself, and not with the previous one.
     return saga_state.start_compensation(state, text, state.position if step.external else state.position - 1)

@@ -179,9 +179,9 @@ class Saga(Named):
     """Runs a sequence of steps that is either completed or undone, even if the process that runs it crashes.
 
     Each run of the steps is called a saga, and has its own id. If a step fails for good, the earlier steps are
-    compensated in reverse order. A failed `external` step is compensated too, because it may have had an effect. A
-    process that calls `work` resumes the sagas of dead workers. A saga that cannot go on without an operator is *stuck*
-    until `resolve` is called.
+    compensated in reverse order. A process that calls `work` resumes the sagas of dead workers. A saga that cannot go
+    on without an operator is *stuck* until `resolve` is called. An action that runs out of attempts may have had an
+    effect, so it makes the saga stuck, unless `Step.external` says how to compensate.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Saga`.
 
@@ -195,7 +195,7 @@ class Saga(Named):
     async def charge(step: StepAttempt) -> None:
         raise StepRefused("card declined")
 
-    orders = Saga(client, "orders", [Step(reserve, release), Step(charge)])
+    orders = Saga(client, "orders", [Step(reserve, release, external=False), Step(charge)])
     state = await orders.run("order-17", {"item": "tea"})
     assert state.status == "compensated"
     ```

@@ -42,7 +42,7 @@ class StepAttempt(Attempt):
     def reserve(step: StepAttempt) -> None:
         step.write(raftkv.Put(f"reserved/{step.saga_id}", step.data["item"]))
 
-    Saga(client, "reservations", [Step(reserve)]).run("order-17", {"item": "tea"})
+    Saga(client, "reservations", [Step(reserve, external=False)]).run("order-17", {"item": "tea"})
     assert client.get("reserved/order-17").text == "tea"
     ```
 
@@ -109,13 +109,18 @@ class Step:
     _: KW_ONLY
     name: str = ""
     """Identifies the step in stored sagas. Defaults to the name of `action`."""
-    external: bool = False
-    """Whether the action has side effects besides the writes that it queues with `StepAttempt.write`. Such an action
-    may have taken effect even if all attempts failed, so the failed step is compensated too. If an external step fails
-    in this way and has no `compensate`, the saga gets stuck."""
+    external: bool | None = None
+    """Whether the action has side effects besides the writes that it queues with `StepAttempt.write`. This decides what
+    happens when the action runs out of attempts:
+
+    - False: the action had no effect, so the earlier steps are compensated.
+    - True: it may have taken effect, so this step is compensated too. Without `compensate`, the saga gets stuck.
+    - None: the saga gets stuck, because the effect is unknown. If the last attempt failed only on a condition of
+      `StepAttempt.require`, the earlier steps are compensated instead.
+    """
     attempts: int = 5
-    """The maximum number of attempts. If the action uses them up, the saga is compensated. If the compensation uses
-    them up, the saga gets stuck and waits for an operator."""
+    """The maximum number of attempts. If the action uses them up, `external` decides what follows. If the
+    compensation uses them up, the saga gets stuck and waits for an operator."""
     pause: Duration = 0.2
     """The maximum backoff before the first retry, in seconds. It doubles with each retry, up to a minute."""
 

@@ -205,7 +205,7 @@ async def test_cancellations_inside_a_step_do_not_end_the_worker(client: AsyncCl
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(fail())
 
-    saga = Saga(client, "s", [Step(action, attempts=2, pause=0.001)])
+    saga = Saga(client, "s", [Step(action, attempts=2, pause=0.001, external=False)])
     async with running(saga.work(concurrency=1)):
         for id in range(2):
             await saga.start(id, id)
@@ -263,6 +263,11 @@ def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(blocking_client: C
     with pytest.raises(TimeIsUp), limit:
         saga.run(1)
     assert saga.run(1).status == "completed"
+
+
+def test_a_blocking_step_without_external_that_runs_out_of_attempts_gets_stuck(blocking_client: Client) -> None:
+    step = Step(lambda _: 1 / 0, lambda _: None, name="charge", attempts=1)
+    assert blocking.Saga(blocking_client, "s", [step]).run(1).status == "stuck"
 
 
 def test_a_compensation_that_nothing_awaits_does_not_count_as_done(blocking_client: Client) -> None:

@@ -31,7 +31,7 @@ def decide(step: StepAttempt) -> None:
         raise StepRefused("odd")
 
 
-saga = Saga(client, "saga", [Step(do, undo), Step(decide)], ttl=2)
+saga = Saga(client, "saga", [Step(do, undo, external=False), Step(decide, external=False)], ttl=2)
 
 
 @once(client, key="number", ttl=2)

@@ -51,7 +51,8 @@ class Orders(Application):
             state = await saga.run(next(self._ids), {"is_declined": False, "is_own": True})
             self.require(state.finished, f"`run` has returned saga {state.id} as {state.status}")
 
-        saga = Saga(worker.client, self.name, [Step(reserve, release), Step(charge)], ttl=self.ttl)
+        steps = [Step(reserve, release, external=False), Step(charge, external=False)]
+        saga = Saga(worker.client, self.name, steps, ttl=self.ttl)
         async with worker.in_background(order, OUTAGE) if self._workers_order else contextlib.nullcontext():
             await saga.work()
         self.require(worker.is_stopping, "`work` has returned")
