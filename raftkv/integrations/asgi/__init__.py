@@ -23,6 +23,7 @@ import logging
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, MutableMapping
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -44,11 +45,12 @@ from raftkv import (
     RaftkvError,
     Unavailable,
 )
+from raftkv.common.context_variables import own_variable
 from raftkv.integrations.asgi import retries
 from raftkv.integrations.asgi.cancelling import Canceller
 from raftkv.recipes import TimeIsUp, current_attempt, once
 
-__all__ = ["IdempotencyMiddleware", "is_final"]
+__all__ = ["IdempotencyMiddleware", "is_final", "keep_writes"]
 
 Scope: TypeAlias = MutableMapping[str, Any]
 Message: TypeAlias = MutableMapping[str, Any]
@@ -69,6 +71,8 @@ CLOSE_WAIT_S: Final = 10.0
 # unquoted word, which most clients send.
 _KEY: Final = re.compile(rb'"(?P<quoted>(?:[ !#-\[\]-~]|\\["\\])*)"(?:;[^,]*)?|(?P<bare>[!#-+\--~]*)')
 _UNRECORDED_EXTENSIONS: Final = {"http.response.pathsend", "http.response.trailers", "http.response.zerocopysend"}
+# The request whose handler is running.
+_current_exchange: Final[ContextVar[_Exchange | None]] = own_variable("raftkv asgi exchange", default=None)
 
 
 def is_final(status: int) -> bool:
@@ -78,6 +82,20 @@ def is_final(status: int) -> bool:
     statuses which mean that the request was not carried out, such as 401 and 429.
     """
     return status < 500 and status not in (307, 308, 401, 403, 404, 405, 408, 409, 425, 429)
+
+
+def keep_writes() -> None:
+    """Commit this request's `current_attempt().write` operations even if its response has a status of 400 or more.
+
+    Call it in a handler that records a rejection, such as a declined payment. The writes commit together with the
+    response, so they are still dropped if the response is not stored; see `store` of `IdempotencyMiddleware`.
+
+    Raises:
+        ConfigError: the caller is not the handler of a request with an idempotency key.
+    """
+    if (exchange := _current_exchange.get()) is None:
+        raise ConfigError("attempt", "keep_writes() works only in the handler of a request with an Idempotency-Key")
+    exchange.keeps_writes = True
 
 
 class IdempotencyMiddleware:
@@ -132,8 +150,9 @@ class IdempotencyMiddleware:
             together must also fit the cluster's size limit for a request.
         docs_url: the URL of your API's page about idempotency keys. It is sent as the `type` field of error responses.
         strict: whether a retry also gets 422 if it differs from the first request in a header that is not listed below.
-            If False, such a difference is only logged. Headers for tracing, request IDs, retry counts, client addresses
-            and transport may always differ.
+            If False, such a difference is only logged. By default, the middleware is strict unless `user` has
+            identified the caller. Headers for tracing, request IDs, retry counts, client addresses and transport may
+            always differ.
         varying_headers: additional headers in which a retry may differ. Without `user`, cookies and headers such as
             `Authorization` and `X-Api-Key` are compared even if you list them here.
 
@@ -150,6 +169,9 @@ class IdempotencyMiddleware:
       `X-Api-Key` and `X-Consumer-Id`.
 
     The boundary of a multipart body may differ, because clients choose a new boundary for each attempt.
+
+    A handler's `current_attempt().write` operations commit with the stored response if its status is below 400.
+    Otherwise they are dropped with a warning in the log, unless the handler has called `keep_writes`.
 
     A handler keeps running after its caller has disconnected, so that a retry finds the response. A shutdown waits up
     to 10 s for such handlers. A request that is waiting for a thread, such as a `def` handler or Django's synchronous
@@ -172,7 +194,7 @@ class IdempotencyMiddleware:
         request_bytes_max: int = 10 << 20,
         response_bytes_max: int = 256 << 10,
         docs_url: str = "about:blank",
-        strict: bool = False,
+        strict: bool | None = None,
         varying_headers: Collection[str] = (),
     ) -> None:
         for field, names in (("methods", methods), ("varying_headers", varying_headers)):
@@ -311,8 +333,9 @@ class IdempotencyMiddleware:
 
     async def _replay(self, response: _Response, sender: retries.Sender, send: Send) -> None:
         differences = [] if response.sender is None else sender.differences(response.sender)
-        if differences and (self._strict or sender.is_another(differences)):
-            LOG.info("raftkv asgi: a retry gets 422. It differs in the headers %r", differences)
+        if sender.is_another(differences, strict=self._strict):
+            text = "raftkv asgi: a retry gets 422, as the headers %r differ; if they may, add them to `varying_headers`"
+            LOG.warning(text, differences)
             text = "This Idempotency-Key was used with another host, caller or headers."
             return await _Problem(422, "KEY_REUSED", text).response(self._docs_url).send_to(send)
         if differences:
@@ -422,6 +445,7 @@ class _Exchange:
     Attributes:
         guard: a write condition that holds while this worker owns the idempotency key. None unless the application was
             started.
+        keeps_writes: whether the handler has called `keep_writes`.
     """
 
     def __init__(
@@ -447,6 +471,7 @@ class _Exchange:
         self._store = store
         self._bytes_max = response_bytes_max
         self.guard: Guard | None = None
+        self.keeps_writes = False
         self._task: asyncio.Task[None] | None = None
         self._canceller = Canceller()
         self._start: Message = {}
@@ -473,14 +498,26 @@ class _Exchange:
         await self._is_held.wait()
         while not self._is_waiting and self._canceller.survivors():  # noqa: ASYNC110
             await asyncio.sleep(SURVIVOR_POLL_S)
-        if not self._is_waiting or not self._store(status := int(self._start["status"])):
+        if not self._is_waiting:
             raise _NotStored
+        status = int(self._start["status"])
+        if not self._store(status):
+            self._drop_writes(status, "the response is not stored; see `store`")
+            raise _NotStored
+        if status >= 400 and not self.keeps_writes:
+            self._drop_writes(status, "the handler has not called keep_writes()")
         # Do not store Set-Cookie headers. A cookie is often a credential, which must not be kept in the cluster.
         headers = [(name, value) for name, value in self._start["headers"] if name.lower() != b"set-cookie"]
         response = _Response(status, headers, bytes(self._chunks))
         stored = replace(response, sender=self.sender.digests)
         fits = len(_Response.dumps(response)) <= self._bytes_max and len(_Response.dumps(stored)) <= RESPONSE_BYTES_MAX
         return stored if fits and not self._has_more else _Response(status, sender=self.sender.digests)
+
+    def _drop_writes(self, status: int, reason: str) -> None:
+        attempt = current_attempt()
+        if count := attempt.discard_writes():
+            text = "raftkv asgi: dropping %d write(s) of request %r, because its status is %d and %s"
+            LOG.warning(text, count, attempt.id, status, reason)
 
     def detach(self) -> bool:
         """Stop sending messages to the server, which has cancelled the request.
@@ -567,6 +604,7 @@ class _Exchange:
             await asyncio.wait([self._task])
 
     async def _call_app(self) -> None:
+        _current_exchange.set(self)
         with self._canceller.scope():
             await self._app(self._scope, self._receive, self._send)
 

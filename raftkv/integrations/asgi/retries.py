@@ -77,12 +77,21 @@ class Sender:
         """
         return sorted({name for name, _ in self.digests.items() ^ first.items() if not self._may_vary(name)})
 
-    def is_another(self, differences: list[str]) -> bool:
-        """Return whether the differing headers show that the retry is for another host, organization or caller."""
+    def is_another(self, differences: list[str], *, strict: bool | None) -> bool:
+        """Return whether the differing headers mark the retry as one for another host, organization or caller.
+
+        `strict` is the argument of the middleware.
+        """
+        if strict:
+            return bool(differences)
         # Ignore `Host` if a load balancer reports the original host in another header, because `Host` may then name
         # whichever backend the balancer chose.
         is_proxied = any(name in self.digests for name in _PROXIED_HOSTS)
-        return any(self._names_owner(name) and not (name == "host" and is_proxied) for name in differences)
+        names = [name for name in differences if not (name == "host" and is_proxied)]
+        # All callers without a user share one set of keys, and any header might be the one that tells them apart.
+        if strict is None and not self.has_user:
+            return bool(names)
+        return any(map(self._names_owner, names))
 
     def _may_vary(self, name: str) -> bool:
         if name in self.varying or _VARYING.search(name):

@@ -67,6 +67,13 @@ class Attempt:
                 raise TypeError(f"write() takes Put, Delete or Branches, not {op!r}")
         self._queued_ops += ops
 
+    def discard_writes(self) -> int:
+        """Drop the operations that `write` has queued, and return their number. `require` and `hold` still apply."""
+        self._check_open()
+        count = len(self._queued_ops)
+        self._queued_ops.clear()
+        return count
+
     def require(self, *conditions: Comparison | GuardArg) -> None:
         """Make the commit depend on these conditions. Passing a lock is the same as passing its `guard()`."""
         self._check_open()

@@ -22,7 +22,7 @@ from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware
 
 import raftkv
-from raftkv.integrations.asgi import IdempotencyMiddleware, waits
+from raftkv.integrations.asgi import IdempotencyMiddleware, keep_writes, waits
 from raftkv.recipes import current_attempt, deadline
 from tests.support.waiting import eventually
 
@@ -79,8 +79,9 @@ class Shop:
     """An application whose handlers count their runs, and wait while `open` is clear.
 
     /pay answers with the number of its run and the request's body, such as "1 tea". /order writes `orders/<run>` unless
-    the key "closed" exists, and sends a mail in a background task that takes 60 s. /stream sends `count` chunks, one a
-    second, or endless chunks if `count` is negative.
+    the key "closed" exists, and sends a mail in a background task that takes 60 s. It calls `keep_writes` if `keep` is
+    set, and then fails with the status `fail`. /stream sends `count` chunks, one a second, or endless chunks if `count`
+    is negative.
     """
 
     def __init__(self, virtual):
@@ -112,11 +113,13 @@ class Shop:
             return Response(body, status, {"location": "/caf\xe9", "set-cookie": "session=s3cret"})
 
         @app.post("/order")
-        async def order(tasks: BackgroundTasks, fail: str = "", stream: bool = False):
+        async def order(tasks: BackgroundTasks, fail: str = "", stream: bool = False, keep: bool = False):
             attempt = current_attempt()
             attempt.require(raftkv.Key("closed").version == 0)
             attempt.write(raftkv.Put(f"orders/{await self.work()}"))
             tasks.add_task(self.mail)
+            if keep:
+                keep_writes()
             if fail:
                 raise HTTPException(int(fail)) if fail.isdigit() else raftkv.LockTimeout("the handler's own")
             return StreamingResponse(chunks(1)) if stream else "ordered"
@@ -305,6 +308,57 @@ async def test_writes_commit_with_the_response_or_not_at_all(virtual, shop):
     # Only the third run has written, in the same revision as its response.
     assert order.key == b"orders/3"
     assert order.mod_revision == record.mod_revision
+
+
+@pytest.mark.parametrize("status", [400, 402, 500])
+async def test_a_stored_rejection_drops_the_handlers_writes(virtual, shop, caplog, status):
+    app = shop.app(store=lambda _: True)
+    assert [(await Call(app, f"/order?fail={status}")).status for _ in range(2)] == [status] * 2
+    assert shop.runs == 1
+    assert await shop.orders() == []
+    [message] = caplog.messages
+    assert f"dropping 1 write(s) of request '-/k', because its status is {status}" in message
+    assert "keep_writes()" in message
+
+
+@pytest.mark.parametrize("query", ["fail=303", "fail=402&keep=1"])
+async def test_writes_commit_below_400_or_if_the_handler_keeps_them(virtual, shop, caplog, query):
+    app = shop.app()
+    for _ in range(2):
+        await Call(app, f"/order?{query}")
+    assert await shop.orders() == ["orders/1"]
+    assert caplog.messages == []
+    # `keep_writes` has no effect on the next request.
+    await Call(app, "/order?fail=402", key="next")
+    assert await shop.orders() == ["orders/1"]
+
+
+async def test_writes_cannot_be_kept_without_a_stored_response(virtual, shop, caplog):
+    assert (await Call(shop.app(), "/order?fail=409&keep=1")).status == 409
+    assert await shop.orders() == []
+    assert "its status is 409 and the response is not stored" in caplog.text
+    with pytest.raises(raftkv.ConfigError, match="works only in the handler"):
+        keep_writes()
+
+
+async def test_a_rejection_still_depends_on_its_conditions_and_its_lock(virtual, shop):
+    async def inner(*arguments):
+        attempt = current_attempt()
+        attempt.require(raftkv.Key("closed").version == 0)
+        attempt.hold(await shop.client.lock("till").acquire())
+        attempt.write(raftkv.Put(f"orders/{await shop.work()}"))
+        await Response(status_code=402)(*arguments)
+
+    app = IdempotencyMiddleware(inner, shop.client)
+    await shop.client.put("closed", "")
+    assert (await Call(app)).problem == (409, "CONFLICT")
+    await shop.client.delete("closed")
+    call = await shop.start(app)
+    assert await shop.client.delete("till/", prefix=True)
+    shop.open.set()
+    assert (await call).problem == (409, "CONFLICT")
+    assert (await Call(app)).status == 402
+    assert await shop.orders() == []
 
 
 async def test_background_tasks_run_once_and_do_not_delay_the_response(virtual, shop):
@@ -629,7 +683,7 @@ async def test_a_finished_response_is_stored_if_nobody_has_claimed_the_expired_k
     "name", ["host", "x-forwarded-host", "x-org-id", "x-scope-orgid", "openai-project", "x-auth-tenant", "x-workspace"]
 )
 async def test_another_host_or_organization_does_not_get_the_response(virtual, shop, name, user):
-    app = shop.app(user=user)
+    app = shop.app(user=user, strict=False)
     await Call(app, headers=[(name, "one")])
     assert (await Call(app, headers=[(name, "two")])).problem == (422, "KEY_REUSED")
     assert (await Call(app)).problem == (422, "KEY_REUSED")
@@ -639,13 +693,28 @@ async def test_another_host_or_organization_does_not_get_the_response(virtual, s
 
 @pytest.mark.parametrize("name", ["x-consumer-id", "x-ms-client-principal-id", "x-client-id", "x-ssl-client-dn"])
 async def test_another_caller_of_a_gateway_does_not_get_the_response(virtual, shop, name):
-    app = shop.app()
+    app = shop.app(strict=False)
     await Call(app, headers=[(name, "one")])
     assert (await Call(app, headers=[(name, "two")])).problem == (422, "KEY_REUSED")
 
 
-async def test_an_honest_retry_passes_the_strict_rule(virtual, shop, caplog):
-    app = shop.app(strict=True, varying_headers=["X-Nonce"])
+@pytest.mark.parametrize("user", [None, lambda scope: None], ids=["no function", "a guest"])
+async def test_without_a_user_any_header_may_identify_the_caller(virtual, shop, caplog, user):
+    app = shop.app(user=user)
+    await Call(app, headers=[("x-member-id", "ada")])
+    assert (await Call(app, headers=[("x-member-id", "bob")])).problem == (422, "KEY_REUSED")
+    assert "['x-member-id'] differ; if they may, add them to `varying_headers`" in caplog.text
+    assert (await Call(app, headers=[("x-member-id", "ada")])).body == b"1 tea"
+
+
+async def test_an_identified_user_may_change_an_unknown_header(virtual, shop):
+    app = shop.app(user=lambda scope: "ada")
+    assert [(await Call(app, headers=[("x-zone", zone)])).body for zone in "12"] == [b"1 tea"] * 2
+
+
+@pytest.mark.parametrize("strict", [None, True])
+async def test_an_honest_retry_passes_the_strict_rule(virtual, shop, caplog, strict):
+    app = shop.app(strict=strict, varying_headers=["X-Nonce"])
     names = ["traceparent", "x-request-id", "x-forwarded-for", "x-stainless-retry-count", "sentry-trace", "x-nonce"]
     for number in (1, 2):
         headers = [("host", f"127.0.0.{number}:800{number}"), *((name, str(number)) for name in names)]
@@ -660,7 +729,8 @@ async def test_an_unknown_header_that_differs_is_refused_or_named(virtual, shop,
     first, second = ([*((f"a{n}", "") for n in range(filler)), ("x-zone", zone)] for zone in "12")
     await Call(shop.app(), headers=first)
     assert (await Call(shop.app(strict=True), headers=second)).problem == (422, "KEY_REUSED")
-    assert (await Call(shop.app(), headers=second)).status == 201
+    caplog.clear()
+    assert (await Call(shop.app(strict=False), headers=second)).status == 201
     assert ("'*'" if filler else "'x-zone'") in caplog.text
 
 
@@ -672,7 +742,7 @@ async def test_an_unknown_header_that_differs_is_refused_or_named(virtual, shop,
     ],
 )
 async def test_a_signature_or_a_refreshed_token_is_not_another_caller(virtual, shop, name, user):
-    app = shop.app(user=user)
+    app = shop.app(user=user, strict=False)
     assert [(await Call(app, headers=[(name, value)])).body for value in "12"] == [b"1 tea"] * 2
 
 
@@ -699,6 +769,7 @@ async def test_one_user_who_acts_for_two_others_is_refused_or_named(virtual, sho
     await Call(strict, headers=[(name, "bob"), ("authorization", "1")])
     assert (await Call(strict, headers=[(name, "bob"), ("authorization", "2")])).status == 201
     assert (await Call(strict, headers=[(name, "eve")])).problem == (422, "KEY_REUSED")
+    caplog.clear()
     assert (await Call(lax, headers=[(name, "eve")])).status == 201
     assert f"'{name}'" in caplog.text
 
