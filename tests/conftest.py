@@ -80,6 +80,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--stall", action="store_true", help="freeze the tests' processes at random for up to 1.5 s")
     parser.addoption("--stall-seed", type=int, metavar="N", help="like --stall, with the schedule of an earlier run")
     parser.addoption("--real-starts", action="store_true", help="start no node or command as a fork")
+    parser.addoption("--rewrite", action="store_true", help="record expected transcripts anew; review them as a diff")
 
 
 def pytest_configure(config: pytest.Config) -> None:
