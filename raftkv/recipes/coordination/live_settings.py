@@ -27,7 +27,7 @@ from raftkv.recipes.coordination.following import read_until_success
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.codec import check_decodable
 from raftkv.recipes.support.failures import LOG, FailureLog, OutageLog, is_outage
-from raftkv.recipes.support.ignored_fields import ignored_fields
+from raftkv.recipes.support.misspelt_fields import misspelt_fields
 from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.timed_wait import TimedWait, within
@@ -65,13 +65,17 @@ class LiveSettings(Named, Generic[T]):
             field of `type` has no default, a missing key counts as an invalid value.
         type: a dataclass, a pydantic model, or another type that `raftkv.Json` can read.
         fallback: what `get` returns, instead of raising, until valid settings have been read.
+        check_spelling: whether a misspelt field makes the value invalid. A field is misspelt if `type` does not have
+            it, and it differs from a missing field only by case, separators or one mistyped letter. Other unknown
+            fields are always allowed.
 
-    An invalid value is logged as an error with its key, revision and field. A field that `type` does not have is
-    ignored. It is logged as a warning, because it may be a misspelled setting. The value may have a byte-order mark, or
-    be UTF-16.
+    An invalid value is logged as an error with its key, revision and field. An error is also logged if the deletion of
+    the key changes the settings. The value may have a byte-order mark, or be UTF-16.
     """
 
-    def __init__(self, client: AsyncClient, key: Text, type: type[T], *, fallback: T | None = None) -> None:
+    def __init__(
+        self, client: AsyncClient, key: Text, type: type[T], *, fallback: T | None = None, check_spelling: bool = True
+    ) -> None:
         check_client(client, AsyncClient)
         if not to_bytes(key, "key"):
             raise ConfigError("key", "must not be empty")
@@ -83,6 +87,7 @@ class LiveSettings(Named, Generic[T]):
         self._name = key
         self._type = type
         self._codec = Json(type)
+        self._checks_spelling = check_spelling
         self._latest: tuple[T] | None = None if fallback is None else (fallback,)
         self._error: Exception | None = None
         # The stored item that was loaded last, even if its value was invalid.
@@ -198,7 +203,6 @@ class LiveSettings(Named, Generic[T]):
         # This call never suspends. It raises if the client is closed, or belongs to another event loop or process.
         await self._client.__aenter__()
         has_tried = self._has_tried = asyncio.Event()
-        self._item = None
         self._revision = 0
         self._task = self._tasks.start(self._follow())
         self._task.add_done_callback(lambda _: has_tried.set())
@@ -279,10 +283,13 @@ class LiveSettings(Named, Generic[T]):
         self._wake_waiters()
 
     async def _load(self, item: KeyValue | None) -> None:
+        previous = self._latest
         try:
             data = b"{}" if item is None else as_utf8(item.value)
-            self._latest = (await self._call_user_code(self._codec.loads, data),)
+            self._latest = (await self._call_user_code(self._decode, data),)
             self._error = None
+            if item is None and self._item is not None and previous not in (None, self._latest):
+                LOG.error("raftkv settings: %r was deleted, so the settings have changed to their defaults", self._name)
         except NoThread:
             # The value may well be valid, so `_follow` must read it again.
             raise
@@ -291,9 +298,16 @@ class LiveSettings(Named, Generic[T]):
             problem = "does not exist" if item is None else f"is invalid at revision {item.mod_revision}"
             self._error = ValueError(f"{self._name!r} {problem}: {error}")
             LOG.error("raftkv settings: not updated, because %s", self._error)
-            return
-        # The search for ignored fields may fail if pydantic changes its schemas. The settings are valid all the same.
-        with suppress(Exception):
-            if fields := ignored_fields(self._type, data):
-                text = "raftkv settings: %r has fields that %r ignores: %r; a misspelt setting has its default value"
-                LOG.warning(text, self._name, self._codec, fields)
+
+    def _decode(self, data: bytes) -> T:
+        """Return the settings in `data`, or raise if it is invalid. This runs the validators of the user's type."""
+        settings = self._codec.loads(data)
+        misspelt = []
+        if self._checks_spelling:
+            # The search may fail if pydantic changes its schemas, which must not make every value invalid.
+            with suppress(Exception):
+                misspelt = misspelt_fields(self._type, data, settings, self._codec.loads)
+        if misspelt:
+            advice = "correct the name, or give both fields if they are different settings"
+            raise ValueError(f"{', '.join(map(str, misspelt))}; {advice}")
+        return settings

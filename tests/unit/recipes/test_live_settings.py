@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any, TypedDict
 
 import pydantic
 import pytest
@@ -141,75 +140,46 @@ async def test_wrong_arguments(virtual, make, key, kind, field):
     assert caught.value.field == field
 
 
-class Nested(TypedDict, total=False):
-    parts: list[Settings]
-    by_number: dict[int, Settings]
-    anything: dict[str, Any]
-
-
-class Renamed(pydantic.BaseModel):
-    rate: int = pydantic.Field(1, validation_alias="perSecond")
-    extra: Any = pydantic.Field(None, validation_alias="more")
-    token: str = pydantic.Field("", exclude=True)
-
-
-class Tree(pydantic.BaseModel, alias_generator=str.upper, populate_by_name=True):
-    children: tuple[Tree, ...] = ()
-    named: dict[str, Settings | None] = {}
-    either: Limits | Renamed | None = None
-    size: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("n", pydantic.AliasPath("sizes", 0)))
-
-
-class Open(pydantic.BaseModel, extra="allow"):
-    pass
-
-
-class Migrated(Limits):
-    """Reads a field that it does not declare, in a validator."""
-
-    @pydantic.model_validator(mode="before")
-    @classmethod
-    def _rename(cls, stored):
-        return {"rate": stored["old"]}
-
-
-@pytest.mark.parametrize(
-    ("kind", "value", "ignored"),
-    [
-        (Settings, {"greting": "secret"}, ["greting"]),
-        (Settings, {"greeting": "secret"}, []),
-        (
-            Nested,
-            {"part": [], "parts": [{}, {"x": 1}], "by_number": {"1": {"y": 1}}},
-            ["part", "parts.1.x", "by_number.1.y"],
-        ),
-        (Nested, {"anything": {"a": {"b": 1}}}, []),
-        (Renamed, {"perSecond": 2, "more": 1, "token": "secret"}, []),
-        (Renamed, {"persecond": 2}, ["persecond"]),
-        (Renamed, {"rate": 2}, ["rate"]),
-        (Tree, {"sizes": [1], "CHILDREN": [{"n": 1, "children": [{"x": 1}]}]}, ["CHILDREN.0.children.0.x"]),
-        (Tree, {"named": {"a": {"GREETING": "", "x": 1}}, "either": {"more": 1, "y": 1}}, ["named.a.x", "either.y"]),
-        (tuple[Limits, Settings | None], [{"rate": 1, "x": 1}, {"y": 1}], ["0.x", "1.y"]),
-        (Open, {"x": 1}, []),
-        (Migrated, {"old": 1}, []),
-    ],
-)
-async def test_a_misspelt_field_is_named(virtual, make, caplog, kind, value, ignored):
-    """One warning lists the paths in `value` that the type `kind` ignores. It never shows a value."""
+async def test_a_deletion_that_changes_the_settings_is_logged_as_an_error(virtual, make, caplog):
     client = make()
-    await client.put_json("s", value)
-    settings = LiveSettings(client, "s", kind)
+    settings = LiveSettings(client, "s", Settings, fallback=Settings("sorry"))
+
+    # A key that has never existed is no error, and neither is the deletion of a key that holds the defaults.
+    assert await settings.get() == Settings()
+    await settings.wait_for_revision((await client.put_json("s", Settings())).revision)
+    await settings.wait_for_revision((await client.delete("s")).revision)
+    assert "ERROR" not in caplog.text
+
+    await settings.wait_for_revision((await client.put_json("s", Settings("hi"))).revision)
+    await client.delete("s")
+    await becomes(settings, Settings())
+    [error] = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+    assert error == "raftkv settings: 's' was deleted, so the settings have changed to their defaults"
+
+
+@pytest.mark.parametrize("unseen", ["compacted", "closed"])
+async def test_a_deletion_that_the_watch_has_missed_is_logged_too(virtual, make, caplog, unseen):
+    client = make()
+    await client.put_json("s", Settings("hi"))
+    settings = LiveSettings(client, "s", Settings)
     await settings.get()
-    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert [repr(ignored) in text for text in warnings] == [True] * bool(ignored)
-    assert "secret" not in caplog.text
-    assert settings.error is None
+
+    if unseen == "compacted":
+        await client.store.change_and_compact_unseen(("s", None), ("other", "1"))
+    else:
+        await settings.close()
+        await client.delete("s")
+
+    await becomes(settings, Settings())
+    assert caplog.text.count("'s' was deleted") == 1
 
 
 async def test_validators_see_only_the_stored_value_once(virtual, make):
     seen = []
 
-    class Checked(Renamed):
+    class Checked(pydantic.BaseModel):
+        rate: int = pydantic.Field(1, validation_alias="perSecond")
+
         @pydantic.field_validator("rate", mode="before")
         @classmethod
         def _note(cls, rate):
@@ -217,7 +187,7 @@ async def test_validators_see_only_the_stored_value_once(virtual, make):
             return rate
 
     client = make()
-    written = await client.put_json("s", {"perSecond": 2, "misspelt": 1})
+    written = await client.put_json("s", {"perSecond": 2, "unknown": 1})
     await LiveSettings(client, "s", Checked).wait_for_revision(written.revision)
     assert seen == [2]
 
