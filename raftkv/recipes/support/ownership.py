@@ -84,7 +84,7 @@ async def try_to_own(
         # An unshared lease ends with this ownership.
         lease.retired = not share_lease
         # This call also waits until the lease is granted.
-        await lease.add_reference()
+        await lease.add_reference(client.namespace + owner_key)
         try:
             return await Ownership(client, lease, owner_key, record_key).try_claim(only_if_new, ops)
         except LeaseNotFound:
@@ -273,7 +273,7 @@ class Ownership:
     def _mark_released(self) -> None:
         if not self._is_released:
             self._is_released = True
-            self._worker_lease.drop_reference()
+            self._worker_lease.drop_reference(self._client.namespace + self._owner_key)
 
     async def _delete_owner_key(self) -> None:
         lease = self._worker_lease.lease

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -12,6 +13,7 @@ from raftkv.client import DEFAULT, AsyncClient, Closed, Duration, Lease, LeaseLo
 from raftkv.client.for_recipes import SharedLease, check_ttl, expiry, grant_shared_for, keep_while_blocked
 from raftkv.common.shield import shield
 from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.stray_keys import StrayKeySweeper
 
 T = TypeVar("T")
 # An unused `WorkerLease` is kept for reuse for this long.
@@ -45,6 +47,7 @@ class WorkerLease:
     """A lease for keys that must disappear if this process (the *worker*) dies. The client renews the lease.
 
     The lease is reference-counted: code that attaches a key to it holds a reference for as long as it needs the key.
+    A key without a reference is deleted within a TTL, in case a restore brings it back. Keys include their namespace.
     """
 
     def __init__(self, client: AsyncClient, ttl_s: float) -> None:
@@ -53,6 +56,8 @@ class WorkerLease:
         self.retired = False
         self._grant_task: Final = in_background(grant_internal_lease(client, self.lease))
         self._reference_count = 0
+        self._references_by_key = Counter[bytes]()
+        self._sweeper: Final = StrayKeySweeper(client, self.lease, self._references_by_key.__contains__)
         self._idle_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -61,20 +66,25 @@ class WorkerLease:
         is_alive = not self._grant_task.done() or self.lease.remaining() > 0
         return is_alive and not self.retired and self._reference_count < expiry.KEYS_MAX
 
-    async def add_reference(self) -> None:
-        """Add a reference, and wait until the lease is granted."""
+    async def add_reference(self, key: bytes) -> None:
+        """Add a reference for `key`, and wait until the lease is granted."""
         self._reference_count += 1
+        self._references_by_key[key] += 1
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         try:
             await shield(self._grant_task)
         except BaseException:
-            self.drop_reference()
+            self.drop_reference(key)
             raise
 
-    def drop_reference(self) -> None:
+    def drop_reference(self, key: bytes) -> None:
         """Drop a reference. After the last reference, revoke the lease, with a delay if it can still be reused."""
         self._reference_count -= 1
+        self._references_by_key[key] -= 1
+        if not self._references_by_key[key]:
+            del self._references_by_key[key]
+        self._sweeper.start()
         if self._reference_count:
             return
         if self.usable:
