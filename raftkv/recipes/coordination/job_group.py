@@ -39,13 +39,14 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import to_bytes
-from raftkv.recipes.coordination import job_records
+from raftkv.recipes.coordination import job_records, restores
 from raftkv.recipes.coordination.following import FollowedKeys, follow_in_place
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S, Recorder, until_answered, with_room
 from raftkv.recipes.coordination.job_records import JobKeys, JobPlan, JobRun, Record
 from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import Named, recipe_key_prefix
+from raftkv.recipes.support.stray_keys import StrayKeySweeper
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import commit_with_retries
 
@@ -69,6 +70,8 @@ class _Term:
     guard: Guard
     # The revision that `states`, `requests` and `reservations` reflect. A watch keeps these three up to date.
     revision: int = 0
+    # The time at which `revision` has last leapt, as it does at the first read and after a restore.
+    leapt_at: datetime = field(default_factory=lambda: datetime.now(UTC))
     states: dict[str, KeyValue] = field(default_factory=dict)
     requests: dict[str, KeyValue] = field(default_factory=dict)
     reservations: dict[str, set[bytes]] = field(default_factory=dict)
@@ -233,6 +236,16 @@ class JobGroup(Named):
         term.changed = set()
         return changes
 
+    def restore_time(self, revision: int) -> datetime | None:
+        """Return when the cluster was restored, if that may have set back a state with the `mod_revision` `revision`.
+
+        The job may have run for any time up to the result, although its state does not say so. To start no run twice,
+        `claim` those times without running them, and `note` them as missed. The result is None if there was no such
+        restore, if this process is not the leader, and on etcd.
+        """
+        term = self._term
+        return None if term is None else restores.restore_time(revision, term.revision, term.leapt_at)
+
     async def _caught_up(self) -> _Term | None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_MAX_S):
@@ -331,6 +344,8 @@ class JobGroup(Named):
     async def claim_request(self, job: str) -> bool:
         """Remove the job's pending request from `Jobs.run_now`, and return whether this process must now run the job.
 
+        A request that a restore has brought back is recorded as missed instead, because it may have been served.
+
         Raises:
             Unavailable: the request was not removed.
         """
@@ -348,6 +363,11 @@ class JobGroup(Named):
         if term.served.get(job, 0) >= item.mod_revision:
             return False
         term.served[job] = item.mod_revision
+        restored_at = restores.restore_time(item.mod_revision, term.revision, term.leapt_at)
+        if missed := job_records.missed_request(item, restored_at):
+            LOG.warning("raftkv job group %r: the requested run of %r is skipped: %s", self._name, job, missed.error)
+            self.note(job, missed)
+            return False
         return True
 
     def begin(self, job: str, scheduled: datetime, *, manual: bool = False) -> int:
@@ -432,6 +452,8 @@ class JobGroup(Named):
             term.over.set()
 
     def _take_in(self, term: _Term, seen: FollowedKeys) -> None:
+        if seen.revision - term.revision >= restores.LEAP_MIN:
+            term.leapt_at = datetime.now(UTC)
         self._term, term.revision = term, seen.revision
         self._advanced.set()
         self.wake()
@@ -534,11 +556,15 @@ class JobGroup(Named):
         try:
             if self._lease is None or not self._lease.remaining():
                 self._lease = await self._client.lease(self._ttl).grant()
+                StrayKeySweeper(self._client, self._lease, self._is_reservation_of_a_run).start()
             for start in range(0, len(keys), BATCH):
                 puts = tuple(Put(key, lease=self._lease.id) for key in keys[start : start + BATCH])
                 await commit_with_retries(self._client, Branches(then=puts), [term.guard])
         except RaftkvError as error:
             LOG.warning("raftkv job group %r: its running jobs may overlap with their next runs: %s", self._name, error)
+
+    def _is_reservation_of_a_run(self, key: bytes) -> bool:
+        return any(self._client.namespace + run.reservation == key for run in self._runs.values())
 
     async def _end_late(self, run: _Run, entry: JobRun) -> None:
         """Record the end of a run that has outlasted its leadership, and delete the run's reservation.

@@ -32,7 +32,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
 from raftkv.client import ConfigError, KeyValue, Text
 from raftkv.client.for_recipes import to_bytes
 from raftkv.common.pickles import loads_older_pickles
-from raftkv.recipes.coordination import owing, timetables
+from raftkv.recipes.coordination import owing, restores, timetables
 from raftkv.recipes.support.names import recipe_key_prefix
 
 T = TypeVar("T")
@@ -351,6 +351,17 @@ def _members(stored: dict[str, Any], types: dict[str, type]) -> dict[str, Any]:
 def entry_for(not_run: owing.NotRun) -> JobRun:
     """Return the `missed` run record for consecutive scheduled times that are not run."""
     return JobRun("missed", not_run.scheduled, error=not_run.reason, count=not_run.number, by_change=not_run.by_change)
+
+
+def missed_request(request: KeyValue, restored_at: datetime | None) -> JobRun | None:
+    """Return a `missed` run record if the request from `Jobs.run_now` was made before the restore at `restored_at`."""
+    try:
+        time = decode_time(request.value)
+    except DAMAGE:
+        return None
+    if restored_at is None or time > restored_at:
+        return None
+    return JobRun("missed", time, error=restores.REASON, manual=True)
 
 
 def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[JobRun]) -> JobRun | None:

@@ -2,7 +2,8 @@
 
 `ScheduledTask`, Celery beat and `Jobs` all use this module. It does no I/O, and reads no clock.
 
-The latest time that is not done is owed, however late it is. When the timetable changes, `settle` applies these rules:
+The latest time that is not done is owed, however late it is. But an at-most-once job owes no time that had come before
+a restore; see `restores`. When the timetable changes, `settle` applies these rules:
 
 - A time that is on both timetables stays owed.
 - A time that is only on the new timetable is owed only if it comes after that timetable took effect.
@@ -13,11 +14,12 @@ The latest time that is not done is owed, however late it is. When the timetable
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from raftkv.recipes.coordination import restores
 from raftkv.recipes.coordination.timetables import Timetable, times_between
 
 # A new timetable takes effect up to this long before the call of `settle`, so that no scheduled time is lost during a
@@ -67,6 +69,13 @@ class Ledger:
         if times := times or [each for each in (self.pending,) if each and each < time]:
             return NotRun(times[0], "no process was free to run it", len(times), by_change=False)
         return None
+
+    def after_restore(self, timetable: Timetable, restored_at: datetime) -> tuple[Ledger, NotRun | None]:
+        """Count the times up to `restored_at` as done. Return the new ledger, and those of them that were not done."""
+        if (time := self.due(timetable, restored_at)) is None:
+            return self, None
+        number = len(times_between(timetable, self.settled, time)) or 1
+        return replace(self, done=time), NotRun(time, restores.REASON, number, by_change=False)
 
 
 class NotRun(NamedTuple):
