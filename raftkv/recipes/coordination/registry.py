@@ -46,7 +46,6 @@ from raftkv.client.for_recipes import (
     must_use,
     to_bytes,
 )
-from raftkv.common.backoff import Backoff
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
@@ -54,10 +53,10 @@ from raftkv.recipes.support.failures import OutageLog, is_outage
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import overwrite
+from raftkv.recipes.support.worker import Worker
 
 LOG: Final = logging.getLogger("raftkv")
 # The pauses between attempts to re-register.
-BACKOFF: Final = Backoff(0.1, 2.0, jitter=0.5)
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,29 +375,26 @@ class Registration:
     async def _stay_registered(self) -> None:
         problem = f"instance {self._instance.id!r} of {self._instance.service!r} cannot re-register yet"
         outages = OutageLog("raftkv registry", asyncio.get_running_loop().time, problem)
-        failures = 0
-        while True:
-            if (acquisition := self._acquisition) is not None:
+
+        def log(error: Exception) -> None:
+            assert isinstance(error, RaftkvError)
+            if is_outage(error):
+                outages.add(error, is_repeat=worker.failures > 0)
+            elif type(self.failure) is not type(error):
+                # A pause of this process can explain the loss of the new lease, but not a rejection.
+                level = logging.WARNING if isinstance(error, LockLost) else logging.ERROR
+                LOG.log(level, "raftkv registry: %s: %s", problem, error)
+            self.failure = error
+
+        # The worker retries even if the cluster rejected the write. It may succeed after `update` has changed the
+        # value, or after the user has been granted a permission.
+        worker = Worker(log, has_caller=False)
+        with contextlib.suppress(Closed):
+            while (acquisition := self._acquisition) is not None:
                 await acquisition.lost.wait()
                 self._acquisition = None
-                failures = 0
                 acquisition.abandon()
-            try:
-                await self._register()
-            except Closed:
-                return
-            except RaftkvError as error:
-                if is_outage(error):
-                    outages.add(error, is_repeat=failures > 0)
-                elif type(self.failure) is not type(error):
-                    # A pause of this process can explain the loss of the new lease, but not a rejection.
-                    level = logging.WARNING if isinstance(error, LockLost) else logging.ERROR
-                    LOG.log(level, "raftkv registry: %s: %s", problem, error)
-                self.failure = error
-                # Retry even if the cluster rejected the write. It may succeed after `update` has changed the value, or
-                # after the user has been granted a permission.
-                await asyncio.sleep(BACKOFF.pause_s(failures))
-                failures += 1
+                await worker.persist(self._register)
 
 
 def _check_key_part(parameter: str, value: str) -> str:
