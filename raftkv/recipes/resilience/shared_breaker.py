@@ -14,16 +14,18 @@ import asyncio
 import secrets
 import threading
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Final
 
-from raftkv.client import AsyncClient, BreakerState, Closed, RaftkvError
+from raftkv.client import AsyncClient, BreakerState, Closed
+from raftkv.common.backoff import Backoff
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
 from raftkv.recipes.resilience.wrapping import LOG
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.worker import Worker
 
 # The longest wait for the cluster when entering or leaving `share_breaker`. Failed requests to the cluster are also
 # retried after this delay.
@@ -101,32 +103,23 @@ class _BreakerLink:
         """Put the shared key whenever this process opens the breaker. Retry a failed put while the breaker is open."""
         while await self._opened.wait():
             self._opened.clear()
-            # `retry_after` returns the seconds for which the breaker stays open.
-            while open_s := self._breaker.retry_after():
-                try:
-                    ttl_s = min(max(open_s, LEASE_MIN_S), LEASE_MAX_S)
-                    lease = await self._client.grant_lease(ttl_s, never_renewed=True)
-                    await self._client.put(self._key, self._id, lease=lease.id, guards=())
-                except Closed:
-                    # The client is closed, so give up publishing that the breaker has opened.
-                    pass
-                except RaftkvError as error:
-                    await self._log_and_back_off(error)
-                    continue
-                break
+            # A closed client gives up publishing that the breaker has opened.
+            with suppress(Closed):
+                await Worker(self._log, has_caller=False, pauses=Backoff(WAIT_S, WAIT_S)).persist(self._put_if_open)
             if not self._opened.is_set():
                 self.published.set()
+
+    async def _put_if_open(self) -> None:
+        # `retry_after` returns the seconds for which the breaker stays open.
+        if open_s := self._breaker.retry_after():
+            lease = await self._client.grant_lease(min(max(open_s, LEASE_MIN_S), LEASE_MAX_S), never_renewed=True)
+            await self._client.put(self._key, self._id, lease=lease.id, guards=())
 
     async def subscribe(self) -> None:
         """Open the local breaker or make it half-open as the shared key changes, until the client is closed."""
         try:
-            while True:
-                try:
-                    return await self._follow()
-                except Closed:
-                    return None
-                except RaftkvError as error:
-                    await self._log_and_back_off(error)
+            with suppress(Closed):
+                await Worker(self._log, has_caller=False, pauses=Backoff(WAIT_S, WAIT_S)).persist(self._follow)
         finally:
             self.first_read_done.set()
 
@@ -145,6 +138,5 @@ class _BreakerLink:
                     self._remote_trip_thread_id = 0
                 self.first_read_done.set()
 
-    async def _log_and_back_off(self, error: RaftkvError) -> None:
+    def _log(self, error: Exception) -> None:
         LOG.warning("raftkv breaker %r cannot currently be shared: %s", self._breaker.name, error)
-        await asyncio.sleep(WAIT_S)
