@@ -11,16 +11,17 @@ reports the differences.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Final, TypeVar
 
-from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Text, Unavailable
+from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Text
 from raftkv.client.for_recipes import Decoder, to_bytes
+from raftkv.common.backoff import Backoff
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.worker import Worker
 
 T = TypeVar("T")
 # The delay before a failed read is retried.
@@ -126,9 +127,6 @@ def _state_after(items: dict[bytes, KeyValue], events: tuple[Event, ...], revisi
 
 async def read_until_success(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
     """Read the keys linearizably, and keep retrying for as long as the cluster is unavailable."""
-    while True:
-        try:
-            return await client.range(key, prefix=prefix, serializable=False, timeout=None)
-        except Unavailable:
-            # Even without a timeout, the client may run out of retries.
-            await asyncio.sleep(RETRY_DELAY_S)
+    # Even without a timeout, the client may run out of retries.
+    worker = Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S))
+    return await worker.persist(lambda: client.range(key, prefix=prefix, serializable=False, timeout=None))
