@@ -39,16 +39,18 @@ from raftkv.client import (
     KeyValue,
     LockLost,
     Put,
+    RaftkvError,
     RequestTooLarge,
     Text,
-    Unavailable,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline, guards_of
+from raftkv.common.backoff import Backoff
 from raftkv.recipes.coordination.following import RETRY_DELAY_S
 from raftkv.recipes.support.codec import Codec, encode, for_lists
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets, pause_after_conflict
+from raftkv.recipes.support.worker import Worker
 from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.recipes.workflows.event_snapshots import LogState, SnapshotStore
 
@@ -400,6 +402,7 @@ class EventLog(Named):
         _check_version("after", after)
         revision = 0
         anchor = _Anchor()
+        worker = Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S))
         while True:
             try:
                 head_result = await self._client.range(self._head_key, serializable=False)
@@ -428,13 +431,13 @@ class EventLog(Named):
                 return
             except Compacted:
                 continue
-            except (Unavailable, Closed) as error:
-                if not revision:
-                    # The very first request failed.
-                    raise
-                if isinstance(error, Closed):
+            except RaftkvError as error:
+                if revision and isinstance(error, Closed):
                     return
-                await asyncio.sleep(RETRY_DELAY_S)
+                # Without a revision, the very first request has failed.
+                if not revision or not worker.survives(error):
+                    raise
+                await worker.pause()
 
     async def _batch_at(self, version: int, time: float | None) -> KeyValue | None:
         """Return the batch that holds the event `version`, or None for version 0.
