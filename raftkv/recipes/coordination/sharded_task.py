@@ -21,11 +21,13 @@ import math
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextvars import Context
+from functools import partial
 from typing import Any, Final, Self
 from urllib.parse import quote, unquote
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
 from raftkv.client.for_recipes import body_of, check_ttl, guard_work_by, to_bytes
+from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import copy_user_context
 from raftkv.common.randomness import RANDOM
@@ -43,6 +45,7 @@ from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
 from raftkv.recipes.support.failures import LOG, FailureLog, is_outage
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
+from raftkv.recipes.support.worker import TryAgain, Worker
 
 # The number of shards is limited because each shard costs its owner a lease and a watch, and one worker may own them
 # all.
@@ -255,18 +258,10 @@ class _Worker:
         self.claims: dict[str, _Claim] = {}
 
     async def run(self, *, is_background: bool) -> None:
+        log = partial(self._log, subject="its keys")
+        worker = Worker(log, has_caller=not is_background, pauses=Backoff(RETRY_S, RETRY_S))
         try:
-            while True:
-                try:
-                    async with contextlib.aclosing(follow_in_place(self._task._client, self._task._prefix)) as states:
-                        async for state in states:
-                            self._items = state.items
-                            self._rebalance_soon()
-                except RaftkvError as error:
-                    if isinstance(error, Closed) or (self._items is None and not (is_background or is_outage(error))):
-                        raise
-                    self._log(error, "its keys")
-                    await asyncio.sleep(RETRY_S)
+            await worker.persist(partial(self._follow_keys, worker))
         finally:
             self._is_stopping = True
             # GeneratorExit means that the event loop is gone, so nothing can be awaited.
@@ -278,6 +273,16 @@ class _Worker:
                     # `async with` block is ending.
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.wait(self._unfinished)
+
+    async def _follow_keys(self, worker: Worker) -> None:
+        while True:
+            async with contextlib.aclosing(follow_in_place(self._task._client, self._task._prefix)) as states:
+                async for state in states:
+                    # `run` raises only what the first read reveals. Later, the shards' work must go on.
+                    worker.has_caller = False
+                    worker.note_progress()
+                    self._items = state.items
+                    self._rebalance_soon()
 
     def _rebalance_soon(self) -> None:
         self._timer = self._timer or asyncio.get_running_loop().call_later(GATHER_S, self._rebalance)
@@ -375,13 +380,15 @@ class _Worker:
 
     async def _keep_working(self, shard: str, lock: Lock) -> None:
         clock = asyncio.get_running_loop().time
-        short_calls = 0
+        worker = Worker(None, has_caller=False, pauses=BACKOFF)
 
         async def work() -> None:
             guard_work_by(lock)
             await self._task._work(self._task._as_given(shard), lock)
 
-        while lock.held:
+        async def call_work() -> None:
+            if not lock.held:
+                return
             began_at = clock()
             try:
                 await call_in_own_task(work, self._user_context)
@@ -391,11 +398,13 @@ class _Worker:
             # `work` may have swallowed the cancellation, so raise it again.
             if being_cancelled():
                 raise asyncio.CancelledError
-            short_calls = 0 if clock() - began_at > BACKOFF_RESET_S else short_calls
-            await asyncio.sleep(BACKOFF.pause_s(short_calls))
-            short_calls += 1
+            if clock() - began_at > BACKOFF_RESET_S:
+                worker.note_progress()
+            raise TryAgain
 
-    def _log(self, error: RaftkvError, subject: str) -> None:
+        await worker.persist(call_work)
+
+    def _log(self, error: Exception, subject: str) -> None:
         # An outage that has outlasted a call's retries is more than a failover. Convert it to a ConnectionError, so
         # that `FailureLog` logs it as an error and not as a warning.
         failure = ConnectionError(str(error)) if is_outage(error) else error
