@@ -26,10 +26,12 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
+from raftkv.common.backoff import Backoff
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_records import RUNS_MAX, JobKeys, JobRun, Outcome, Record
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.transactions import commit_with_retries, overwrite
+from raftkv.recipes.support.worker import Worker
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -65,11 +67,7 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
 
 async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `call`, and retry it for as long as it raises `Unavailable` or `OutcomeUnknown`."""
-    while True:
-        try:
-            return await call()
-        except Unavailable, OutcomeUnknown:
-            await asyncio.sleep(RETRY_AFTER_OUTAGE_S)
+    return await Worker(None, has_caller=True, pauses=Backoff(RETRY_AFTER_OUTAGE_S, RETRY_AFTER_OUTAGE_S)).persist(call)
 
 
 async def with_room(client: AsyncClient, keys: JobKeys, write: Callable[[], Awaitable[T]]) -> T:
@@ -199,13 +197,10 @@ class Recorder:
     async def _write_until_done(self) -> None:
         while self._unwritten or self.record != self._written_record:
             try:
-                async with self._turns:
-                    await self._write()
+                await until_answered(self._write_in_turn)
                 self._is_refused = False
             except LockLost, Closed:
                 break
-            except Unavailable, OutcomeUnknown:
-                await asyncio.sleep(RETRY_AFTER_OUTAGE_S)
             except RaftkvError as error:
                 if not self._is_refused:
                     LOG.warning("raftkv job %r: its history cannot be written in full: %s", self._keys.name, error)
@@ -217,6 +212,10 @@ class Recorder:
                 else:
                     await asyncio.sleep(RETRY_AFTER_REFUSAL_S)
         self._settled.set()
+
+    async def _write_in_turn(self) -> None:
+        async with self._turns:
+            await self._write()
 
     async def _write(self) -> None:
         keys = self._keys
