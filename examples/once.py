@@ -16,7 +16,7 @@ async def main() -> None:
     runs = []
     async with AsyncClient() as client:
 
-        @once(client, key="request_id", name="examples/pay", fingerprint="cents")
+        @once(client, key="request_id", name="examples/pay")
         async def pay(request_id: uuid.UUID, cents: int) -> str:
             runs.append(request_id)
             receipt = uuid.uuid4().hex

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar, cast
+from typing import Literal, ParamSpec, TypeVar, cast
 
 from raftkv.client import Client, Duration, Text
 from raftkv.host_process import sigterm
@@ -25,7 +25,7 @@ def once(
     *,
     key: Selector,
     name: Text | None = None,
-    fingerprint: Selector | None = None,
+    fingerprint: Selector | Literal[False] | None = None,
     keep: Duration | None = KEEP_DEFAULT_S,
     ttl: Duration = 10.0,
     timeout: Duration | None = None,
@@ -44,8 +44,9 @@ def once(
             same signature as the decorated function.
         name: functions with the same name share their results. The default is the function's module and name.
             The records are keys under `<name>/.once/`, so choose a name that is not a prefix of your own keys.
-        fingerprint: selects data that must be equal in all calls with the same id. This detects the reuse of an id for
-            a different request.
+        fingerprint: selects data that must be equal in all calls with the same id. By default, if `key` is a parameter
+            name, that is every argument of plain data that both calls have. Under the default `name`, the plain data
+            that a closure has captured is compared too. False compares nothing.
         keep: seconds to keep a result; None keeps it forever.
         ttl: seconds after which the request ids that a dead process has claimed are released.
         timeout: seconds to wait for a running call with the same request id. None waits forever, and 0 does not wait.
@@ -60,7 +61,8 @@ def once(
     def run_and_store(request: Request, function: Callable[[], object]) -> bytes:
         try:
             with request.running():
-                record = request.encode(function())
+                answer = function()
+            record = request.encode(answer)
         except Exception:
             # After SIGTERM, the process is about to exit, so wait until the claim on the request id is released.
             if sigterm.received():

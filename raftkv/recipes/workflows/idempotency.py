@@ -28,7 +28,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Any, Final, Literal, ParamSpec, TypeAlias, TypeVar, cast
 
 from raftkv.client import (
     AsyncClient,
@@ -52,6 +52,7 @@ from raftkv.recipes.support.sync_async_checks import check_client, check_runs_wh
 from raftkv.recipes.support.timed_wait import TimedWait, within
 from raftkv.recipes.support.waiting import Deadline
 from raftkv.recipes.workflows.answers import annotated_codec, warn_of_unfit_codec
+from raftkv.recipes.workflows.arguments import Arguments, Closure, bind
 from raftkv.recipes.workflows.attempt import Attempt
 
 P = ParamSpec("P")
@@ -63,9 +64,9 @@ KEEP_DEFAULT_S: Final = 86_400.0
 LOG: Final = logging.getLogger("raftkv")
 # The `once` calls that enclose the running code, outermost first.
 _enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = own_variable("raftkv once requests", default=())
-# For each default `name`, the closure variables of the first function that `once` decorated under that name.
+# For each default `name`, the ids of the objects that the first function under that name has captured.
 # `_warn_if_name_is_shared` compares later functions with them. The outer key is `client.root`.
-_closures: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, tuple[object, ...]]]()
+_captured_objects: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, set[int]]]()
 
 
 def once(
@@ -73,7 +74,7 @@ def once(
     *,
     key: Selector,
     name: Text | None = None,
-    fingerprint: Selector | None = None,
+    fingerprint: Selector | Literal[False] | None = None,
     keep: Duration | None = KEEP_DEFAULT_S,
     ttl: Duration = 10.0,
     timeout: Duration | None = None,
@@ -96,9 +97,12 @@ def once(
             a `str`, `int` or `UUID` of 1 to 1,024 bytes.
         name: functions with the same name share their stored return values (*answers*). The default is the function's
             module and name. The answers are stored in keys under `<name>/.once/`, so choose a name that is not a prefix
-            of your own keys. Closures from one factory have the same default name, so give each closure its own name.
-        fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
-            The data must be something that `raftkv.Json` can store, and equal in all calls with the same id.
+            of your own keys. Closures from one factory have the same default name, so under that name, the plain data
+            that a closure has captured must also be equal in all calls with the same id.
+        fingerprint: what must be equal in all calls with the same id. By default, if `key` is a parameter name, that is
+            every argument of plain data that both calls have. Objects such as connections and `self` are ignored. To
+            compare something else, select it like `key`. It must be something that `raftkv.Json` can store. False
+            compares nothing, not even captured data.
         keep: seconds to keep an answer, or up to 10% longer; None keeps it forever.
         ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
         timeout: seconds to wait for another call with this id. None waits forever, and 0 does not wait. This does not
@@ -122,7 +126,7 @@ def once(
         LockTimeout: another call with this id did not finish in time.
         LockLost: another worker claimed the id while the function ran, so this worker's result was rejected.
         ConditionFailed: a condition of `Attempt.require` did not hold (code CONDITION_FAILED), or the id was used
-            with a different fingerprint (code ID_REUSED).
+            for a different request (code ID_REUSED).
         InvalidRequest: the function has run, but its answer cannot be encoded (code ANSWER_NOT_STORED).
         Unavailable, OutcomeUnknown: the cluster did not respond. Call again with the same id.
     """
@@ -141,7 +145,8 @@ def once(
                 record = await request.begin()
                 if record is None:
                     with request.running():
-                        record = request.encode(await function(*args, **kwargs))
+                        answer = await function(*args, **kwargs)
+                    record = request.encode(answer)
                     await request.store(record, wait=wait_until_stored)
             finally:
                 request.end()
@@ -169,7 +174,7 @@ class OnceConfig:
         function: Callable[..., object],
         key: Selector,
         name: Text | None,
-        fingerprint: Selector | None,
+        fingerprint: Selector | Literal[False] | None,
         keep_s: Duration | None,
         ttl_s: Duration,
         timeout_s: Duration | None,
@@ -179,11 +184,20 @@ class OnceConfig:
         if timeout_s is not None:
             timeout_s = check_seconds("timeout", timeout_s, allow_zero=True)
         self.client = client
-        self.prefix = recipe_key_prefix(_default_name(function) if name is None else name, kind="once")
-        if name is None:
-            _warn_if_name_is_shared(client, self.prefix, function)
+        self.name = _default_name(function) if name is None else name
+        self.prefix = recipe_key_prefix(self.name, kind="once")
         self.id_of = _as_function(key, function, "key")
-        self.fingerprint_of = None if fingerprint is None else _as_function(fingerprint, function, "fingerprint")
+        self.fingerprint_of = None
+        if fingerprint is not None and fingerprint is not False:
+            self.fingerprint_of = _as_function(fingerprint, function, "fingerprint")
+        # This function returns the arguments to compare. It is None if they are not compared.
+        self.bind = None
+        if fingerprint is None and isinstance(key, str):
+            self.bind = functools.partial(bind, inspect.signature(function), key)
+        compares_closure = name is None and fingerprint is not False
+        self.closure = Closure(function if compares_closure else None)
+        if compares_closure:
+            _warn_if_name_is_shared(client, self.prefix, function.__qualname__, self.closure)
         # These leases make the stored answers expire.
         self.retention_leases = RetentionLeases(client, keep_s)
         self.ttl_s = ttl_s
@@ -234,6 +248,8 @@ class Request:
         if config.fingerprint_of is not None:
             data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True, default=to_plain)
             self._fingerprint = hashlib.sha256(data.encode()).hexdigest()[:32]
+        values, defaults = config.bind(args, kwargs) if config.bind else ({}, set())
+        self._arguments = Arguments(config.prefix + self._id.encode(), values, defaults, config.closure.digests())
 
     @cancel_on_caller_deadline
     async def begin(self) -> bytes | None:
@@ -287,7 +303,8 @@ class Request:
         token = _enclosing_requests.set((*outer_requests, self))
         self._is_running = True
         try:
-            yield
+            with self._config.closure.running():
+                yield
         finally:
             self._is_running = False
             _enclosing_requests.reset(token)
@@ -295,7 +312,8 @@ class Request:
     def encode(self, answer: object) -> bytes:
         """Return the bytes to store for the function's return value: a JSON header line and the encoded value."""
         # The random token lets this worker recognize its own record if the response to the write is lost.
-        header = {"token": self._ownership.token, "fingerprint": self._fingerprint}
+        header: dict[str, object] = {"token": self._ownership.token, "fingerprint": self._fingerprint}
+        header |= self._arguments.header(self._config.closure.variables)
         body = b""
         try:
             try:
@@ -314,8 +332,7 @@ class Request:
         """Return the function's return value, decoded from the stored `record`."""
         line, _, body = record.partition(b"\n")
         header = json.loads(line)
-        if self._fingerprint and header["fingerprint"] not in ("", self._fingerprint):
-            raise ConditionFailed(f"the id {self._id!r} was already used for another request", code="ID_REUSED")
+        self._check_same_request(header)
         if "error" in header:
             text = f"request {self._id!r} is done, but `codec` could not store its answer: {header['error']}"
             raise InvalidRequest(text, code="ANSWER_NOT_STORED")
@@ -325,6 +342,23 @@ class Request:
             text = f"raftkv once: a {header['type']} is returned as plain JSON; annotate the function's return type"
             warnings.warn(text, RuntimeWarning, stacklevel=3)
         return self._config.codec.loads(body)
+
+    def _check_same_request(self, header: dict[str, Any]) -> None:
+        """Raise ConditionFailed if the record with this `header` was stored for a different request."""
+        if self._fingerprint and header["fingerprint"] not in ("", self._fingerprint):
+            reason = "whose fingerprint differs"
+        elif names := self._arguments.differing_arguments(header):
+            reason = (
+                f"which differs in {', '.join(names)}. If a retry may differ in that way, pass `fingerprint` to once()"
+            )
+        elif names := self._arguments.differing_captures(header):
+            reason = (
+                f"whose function had captured another value of {', '.join(names)}. Give each such function its own "
+                f"`name`, or pass name={self._config.name!r} to once() if they are meant to share their answers"
+            )
+        else:
+            return
+        raise ConditionFailed(f"the id {self._id!r} was already used for another request, {reason}", code="ID_REUSED")
 
     async def store(self, record: bytes, *, wait: bool) -> None:
         """Commit the record and the function's writes. The commit continues even if the caller is cancelled.
@@ -405,20 +439,14 @@ def _default_name(function: Callable[..., object]) -> str:
     return f"{module}.{function.__qualname__}"
 
 
-def _warn_if_name_is_shared(client: AsyncClient, prefix: bytes, function: Callable[..., object]) -> None:
-    """Warn if an earlier function had the same default name, but different closure variables.
+def _warn_if_name_is_shared(client: AsyncClient, prefix: bytes, name: str, closure: Closure) -> None:
+    """Warn if an earlier function had the same default name, but has captured other objects.
 
-    This happens when a factory creates several functions. They would share one stored answer for each request id.
+    This happens when a factory creates several functions. Objects are not compared, so their calls may look the same.
     """
-    captured: list[object] = []
-    for cell in getattr(inspect.unwrap(function), "__closure__", None) or ():
-        # A captured variable that has no value yet raises ValueError.
-        with contextlib.suppress(ValueError):
-            value = cell.cell_contents
-            captured.append(value if isinstance(value, (str, bytes, int, float)) else id(value))
-    name = client.namespace + prefix
-    if _closures.setdefault(client.root, {}).setdefault(name, tuple(captured)) != tuple(captured):
-        text = f"raftkv once: several functions are named {function.__qualname__} and share their answers; pass `name`"
+    first = _captured_objects.setdefault(client.root, {}).setdefault(client.namespace + prefix, closure.object_ids)
+    if first != closure.object_ids:
+        text = f"raftkv once: several functions are named {name} and share their answers; pass `name`"
         warnings.warn(text, RuntimeWarning, stacklevel=4)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import io
 import os
 import socket
 import threading
@@ -292,12 +293,15 @@ async def test_a_stray_cancellation_costs_a_schedule_one_run(client: AsyncClient
 
 
 def test_functions_of_one_factory_warn_that_they_share_their_answers(raftkv_client: Client) -> None:
-    """Functions with one qualified name share their answers. That causes a warning only if their closures differ."""
+    """Functions with one qualified name share their answers. That causes a warning if they capture other objects."""
+    channels = {name: io.StringIO(name) for name in ("mail", "text")}
 
-    def handler(channel: str, **options):
+    def handler(channel_name: str, **options):
+        channel = channels[channel_name]
+
         @blocking.once(raftkv_client, key="event", **options)
         def send(event: str) -> list[str]:
-            return [channel, recipes.current_attempt().id, recipes.current_attempt().scoped_id]
+            return [channel.getvalue(), recipes.current_attempt().id, recipes.current_attempt().scoped_id]
 
         return send
 

@@ -175,7 +175,7 @@ async def test_an_early_answer_costs_one_round_trip_and_close_stores_it(
         await once(other, key="id", timeout=2)(echo)("a", "second")
     gate.set()
     await closing
-    assert await once(other, key="id")(echo)("a", "second") == "first"
+    assert await once(other, key="id", fingerprint=False)(echo)("a", "second") == "first"
 
 
 @pytest.mark.parametrize("reason", ["default", "write", "require", "overdue renewal"])
@@ -212,7 +212,7 @@ async def test_an_early_answer_is_lost_with_its_lease(
     gate.set()
     await client.close()
     assert "'a' may run again" in caplog.text
-    assert await once(other, key="id")(echo)("a", "third") == "second"
+    assert await once(other, key="id", fingerprint=False)(echo)("a", "third") == "second"
 
 
 async def test_closing_a_blocking_client_stores_early_answers(blocking_client: Client, other: AsyncClient) -> None:
@@ -335,7 +335,7 @@ def test_threads(blocking_client: Client) -> None:
     """The blocking `once` runs the function in the caller's thread, and once for each ID."""
     runs = []
 
-    @blocking.once(blocking_client, key="id", codec=pickle)
+    @blocking.once(blocking_client, key="id", fingerprint=False, codec=pickle)
     def work(id: int, caller: int) -> set[int]:
         assert threading.get_ident() == caller
         runs.append(id)
@@ -348,6 +348,26 @@ def test_threads(blocking_client: Client) -> None:
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(lambda id: work(id, threading.get_ident()), [0, 1] * 8)) == [{0}, {1}] * 8
     assert sorted(runs) == [0, 1]
+
+
+def test_a_blocking_call_with_other_arguments_or_captured_values_is_refused(blocking_client: Client) -> None:
+    runs = 0
+
+    def pay(id: str, user: str, cents: int) -> int:
+        @blocking.once(blocking_client, key="id")
+        def charge(id: str, cents: int) -> int:
+            nonlocal runs
+            runs += 1
+            return len(user) + cents
+
+        return charge(id, cents)
+
+    assert pay("a", "ada", 900) == pay("a", "ada", 900)
+    with pytest.raises(ConditionFailed, match="differs in cents"):
+        pay("a", "ada", 500)
+    with pytest.raises(ConditionFailed, match="captured another value of user"):
+        pay("a", "bob", 900)
+    assert runs == 1
 
 
 def test_work_that_nothing_awaits_does_not_use_up_its_id(blocking_client: Client) -> None:

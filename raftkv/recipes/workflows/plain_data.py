@@ -1,0 +1,195 @@
+"""Digests of plain data, which are the same in every process.
+
+*Plain data* is None, numbers, text, bytes, dates, UUIDs, enums and paths, as well as containers and *records* (such as
+dataclasses and pydantic models). Everything else, such as a connection, is an *object*. All objects have one digest, so
+a container that holds an object is compared by its other items.
+
+The order of a dict or a set does not matter. Nor do the usual effects of a trip through JSON: 1 equals 1.0, a tuple
+equals a list, an enum equals its value, and a UUID equals its text.
+
+`once` stores these digests, so their computation must never change.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import decimal
+import hashlib
+import numbers
+import sys
+from collections import deque
+from collections.abc import Iterable
+from datetime import UTC, date, datetime, time, timedelta
+from enum import Enum
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import PurePath
+from types import MappingProxyType, MemberDescriptorType, SimpleNamespace
+from typing import Any, Final
+from uuid import UUID
+
+# Deeper levels are ignored. This limit also ends the walk through data that contains itself.
+DEPTH_MAX: Final = 32
+OBJECT: Final = b"object"
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+# Unlike the program's own decimal context, this one never rounds.
+_EXACT: Final = decimal.Context(prec=decimal.MAX_PREC, Emax=decimal.MAX_EMAX, Emin=decimal.MIN_EMIN, traps=[])
+
+
+class Digester:
+    """Computes digests. It remembers the containers that it has seen, so use a new one after data may have changed.
+
+    Attributes:
+        object_ids: the `id` of each object that the digests have left out.
+    """
+
+    def __init__(self) -> None:
+        self.object_ids: set[int] = set()
+        # The digests of containers by their `id` and depth. An entry keeps its container alive, and so its `id` unique.
+        self._known: dict[tuple[int, int], tuple[object, bytes]] = {}
+
+    def digest(self, value: object, depth: int = 0) -> bytes:
+        """Return the digest of `value`, or `OBJECT` if it is not plain data."""
+        try:
+            return self._digest(value, depth)
+        except Exception:  # noqa: BLE001
+            # A subclass may raise anything, and so may a released `memoryview`. What cannot be read is not plain data.
+            return OBJECT
+
+    def _digest(self, value: object, depth: int) -> bytes:
+        if issubclass(type(value), Enum):
+            return self._digest_member(value, depth)
+        if (scalar := _digest_scalar(value)) is not None:
+            return scalar
+        if depth == DEPTH_MAX:
+            return OBJECT
+        if (key := (id(value), depth)) not in self._known:
+            self._known[key] = value, self._digest_container(value, depth + 1)
+        return self._known[key][1]
+
+    def _digest_member(self, member: Any, depth: int) -> bytes:
+        digest = self.digest(member.value, depth)
+        return self.digest(member.name) if digest == OBJECT else digest
+
+    def _digest_container(self, value: Any, depth: int) -> bytes:
+        # Each container is copied before the walk, because another thread may change it.
+        kind = type(value)
+        if issubclass(kind, (list, tuple, deque)):
+            return combine(b"list", [self.digest(item, depth) for item in tuple(value)])
+        if issubclass(kind, (set, frozenset)):
+            return combine(b"set", sorted(self.digest(item, depth) for item in tuple(value)))
+        # Other mappings do not count, because a web framework's request or a shelf is a mapping too.
+        if issubclass(kind, (dict, MappingProxyType)):
+            return self._digest_items(b"dict", list(value.items()), depth)
+        if (fields := fields_of(value)) is not None:
+            return self._digest_items(digest_of_class(value), fields.items(), depth)
+        self.object_ids.add(id(value))
+        return OBJECT
+
+    def _digest_items(self, tag: bytes, items: Iterable[tuple[Any, Any]], depth: int) -> bytes:
+        pairs = []
+        for key, value in items:
+            # JSON turns an integer key into text.
+            name = str(key) if type(key) is int and key.bit_length() <= 128 else key
+            pairs.append(self.digest(name, depth) + self.digest(value, depth))
+        return combine(tag, sorted(pairs))
+
+
+def fields_of(value: Any) -> dict[str, object] | None:
+    """Return the fields of a record by name, or None if `value` is no record.
+
+    Fields that the class excludes from comparisons are left out. A class that is compared by identity is no record.
+    """
+    kind: Any = type(value)
+    if kind.__eq__ is object.__eq__:
+        return None
+    if dataclasses.is_dataclass(kind):
+        names = [field.name for field in dataclasses.fields(kind) if field.compare]
+    elif hasattr(kind, "__attrs_attrs__"):
+        names = [field.name for field in kind.__attrs_attrs__ if field.eq]
+    elif hasattr(kind, "__struct_fields__"):
+        names = kind.__struct_fields__
+    elif _is_model(kind):
+        declared = {name: item for name, item in vars(value).items() if name in kind.model_fields}
+        return declared | (getattr(value, "model_extra", None) or {})
+    elif kind is SimpleNamespace:
+        return dict(vars(value))
+    else:
+        return None
+    # Read only what the instance holds, because the attribute of an ORM's class may query the database.
+    slots = [name for name in names if isinstance(getattr(kind, name, None), MemberDescriptorType)]
+    held = getattr(value, "__dict__", {}) | {name: getattr(value, name, None) for name in slots}
+    return {name: held[name] for name in names if name in held}
+
+
+def generated_fields(record: Any) -> list[str]:
+    """Return the fields that a pydantic model has filled with a default, such as a new UUID or the current time.
+
+    Containers are left out, because they may have been filled afterwards.
+    """
+    # A model that an ORM has loaded may not know which of its fields were set.
+    if not _is_model(type(record)) or not hasattr(record, "model_fields_set"):
+        return []
+    unset = [name for name in type(record).model_fields if name not in record.model_fields_set]
+    return [name for name in unset if _digest_scalar(vars(record).get(name)) is not None]
+
+
+def digest_of_class(record: object) -> bytes:
+    """Return a digest of the name of a record's class. The module is left out, because it may be `__main__`."""
+    return combine(b"record", [as_bytes(type(record).__name__)])
+
+
+def combine(tag: bytes, parts: Iterable[bytes]) -> bytes:
+    """Return the digest of a sequence of digests, or of one string of bytes. `tag` says what kind of value it is."""
+    digest = hashlib.sha256(tag + b":")
+    for part in parts:
+        digest.update(part)
+    return digest.digest()
+
+
+def as_bytes(text: str) -> bytes:
+    """Encode any text, even if it has surrogates."""
+    return str.encode(text, errors="surrogatepass")
+
+
+def _digest_scalar(value: Any) -> bytes | None:
+    """Return the digest of plain data that is no container or record, and otherwise None."""
+    # `isinstance` would make a lazy proxy load the value for which it stands.
+    kind = type(value)
+    if issubclass(kind, str):
+        return combine(b"text", [as_bytes(value)])
+    if value is None or kind is bool:
+        return combine(b"constant", [as_bytes(str(value))])
+    if issubclass(kind, (int, float, decimal.Decimal, numbers.Integral)):
+        return combine(b"number", [as_bytes(_number_as_text(value))])
+    if issubclass(kind, (bytes, bytearray, memoryview)):
+        return combine(b"bytes", [bytes(value)])
+    if issubclass(kind, datetime) and value.tzinfo is not None and value.utcoffset() is not None:
+        return combine(b"instant", [as_bytes(str(value - _EPOCH))])
+    if issubclass(kind, (date, time)):
+        return _digest_scalar(value.isoformat())
+    if issubclass(kind, PurePath):
+        return _digest_scalar(value.as_posix())
+    has_text = issubclass(kind, (UUID, timedelta, range, IPv4Address, IPv6Address, IPv4Network, IPv6Network))
+    if has_text or issubclass(kind, numbers.Number) or _is_pydantic(kind, "AnyUrl"):
+        return _digest_scalar(str(value))
+    return None
+
+
+def _number_as_text(number: Any) -> str:
+    if not isinstance(number, (float, decimal.Decimal)):
+        # Unlike `str`, `hex` accepts an integer of any length.
+        return hex(number) if hasattr(number, "__index__") else str(number)
+    exact = decimal.Decimal(repr(float(number))) if isinstance(number, float) else number
+    # The limit covers every float, and keeps a decimal such as 1E+999999999 from being expanded.
+    if exact.is_finite() and exact.adjusted() < 400 and exact == int(exact):
+        return hex(int(number))
+    return _EXACT.to_sci_string(_EXACT.normalize(exact))
+
+
+def _is_model(kind: type) -> bool:
+    return _is_pydantic(kind, "BaseModel") and hasattr(kind, "model_fields")
+
+
+def _is_pydantic(kind: type, class_name: str) -> bool:
+    # pydantic is optional. A program that has one of its values has imported it.
+    return issubclass(kind, getattr(sys.modules.get("pydantic"), class_name, ()))
