@@ -22,6 +22,7 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, to_bytes
+from raftkv.common.backoff import Backoff
 from raftkv.common.user_text import as_utf8
 from raftkv.recipes.coordination.following import read_until_success
 from raftkv.recipes.support.background import BackgroundTasks
@@ -33,6 +34,7 @@ from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.timed_wait import TimedWait, within
 from raftkv.recipes.support.user_code import NoThread, UserCodeCaller, call_in_loop
 from raftkv.recipes.support.waiting import Deadline
+from raftkv.recipes.support.worker import TryAgain, Worker
 
 T = TypeVar("T")
 RETRY_DELAY_S: Final = 1.0
@@ -222,24 +224,28 @@ class LiveSettings(Named, Generic[T]):
     async def _follow(self) -> None:
         failures = FailureLog()
         outages = OutageLog("raftkv settings", asyncio.get_running_loop().time, f"cannot load {self._name!r}")
-        while True:
+
+        def note(error: Exception) -> None:
+            if is_outage(error):
+                outages.add(error, is_repeat=isinstance(self._error, RaftkvError))
+            else:
+                failures.add(error, "raftkv settings: cannot load %r", self._name)
+            self._error = error
+            self._has_tried.set()
+
+        async def read_and_watch() -> None:
             try:
                 self._is_ahead_of_watch = False
                 read = await self._client.range(self._name, serializable=False)
                 while await self._follow_from(read):
                     self._is_ahead_of_watch = False
                     read = await read_until_success(self._client, self._name, prefix=False)
-                return
-            except Closed:
-                return
-            except (RaftkvError, NoThread) as error:
-                if is_outage(error):
-                    outages.add(error, is_repeat=isinstance(self._error, RaftkvError))
-                else:
-                    failures.add(error, "raftkv settings: cannot load %r", self._name)
-                self._error = error
-                self._has_tried.set()
-                await asyncio.sleep(RETRY_DELAY_S)
+            except NoThread as error:
+                note(error)
+                raise TryAgain from error
+
+        with suppress(Closed):
+            await Worker(note, has_caller=False, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S)).persist(read_and_watch)
 
     async def _follow_from(self, read: RangeResult) -> bool:
         """Apply `read` and the later changes. Return True if a new read is needed, and False if the watch was closed.
