@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import abc
 import asyncio
+import contextlib
 import logging
 import math
 import sys
@@ -48,6 +49,7 @@ from raftkv.client.for_recipes import (
     no_deadline,
     to_bytes,
 )
+from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
@@ -60,6 +62,7 @@ from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.user_code import UserCodeCaller, call_in_loop
+from raftkv.recipes.support.worker import TryAgain, Worker
 
 LOG: Final = logging.getLogger("raftkv")
 # Loads wait this long for the watch to start, and then proceed without it.
@@ -171,17 +174,24 @@ class WriteBehind(Generic[V]):
             raise error
 
     async def _write_later(self) -> None:
-        error = None
         outages = OutageLog(self._title, asyncio.get_running_loop().time, "buffered writes are still pending")
-        # Stop retrying once the cache's client is closed.
-        while self.pending.by_key and not isinstance(error, Closed):
-            await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_DELAY_S))
-            is_retry = error is not None
-            error = await self._write_all()
-            if error is not None and is_outage(error):
-                outages.add(error, is_repeat=is_retry)
-            elif error is not None:
+        pause_s = max(self._delay_s, RETRY_DELAY_S)
+        worker = Worker(None, has_caller=False, pauses=Backoff(pause_s, pause_s))
+
+        async def write() -> None:
+            if (error := await self._write_all()) is None:
+                return
+            if is_outage(error):
+                outages.add(error, is_repeat=worker.failures > 0)
+            else:
                 self._failures.add(error, "raftkv cache: %d writes are still pending", len(self.pending.by_key))
+            # The source may raise any exception, and only a closed client ends the retries.
+            raise error if isinstance(error, Closed) else TryAgain
+
+        with contextlib.suppress(Closed):
+            while self.pending.by_key:
+                await asyncio.sleep(self._delay_s)
+                await worker.persist(write)
 
     @cancel_on_caller_deadline
     async def _write_all(self) -> Exception | None:
