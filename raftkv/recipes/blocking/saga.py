@@ -25,7 +25,7 @@ from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 from raftkv.recipes.workflows.saga import saga
-from raftkv.recipes.workflows.saga.execution import STORE_RESULT_WAIT_S
+from raftkv.recipes.workflows.saga.execution import LOG, STORE_RESULT_WAIT_S
 from raftkv.recipes.workflows.saga.saga import Resolution, SagaId
 from raftkv.recipes.workflows.saga.state import SagaState
 from raftkv.recipes.workflows.saga.steps import Step, StepAttempt
@@ -215,8 +215,14 @@ class Saga(Wrapper):
     async def _wind_down(self, tasks: list[asyncio.Task[Any]]) -> None:
         """Wait until the last steps' results are stored and the sagas are released, as the process may exit next."""
         await asyncio.wait(tasks)
-        if self._wrapped._releases:
-            await asyncio.wait(self._wrapped._releases, timeout=RELEASE_WAIT_S)
+        if saves := self._wrapped._late_saves:
+            await asyncio.wait(saves)
+        if releases := self._wrapped._releases:
+            _, unconfirmed = await asyncio.wait(releases, timeout=RELEASE_WAIT_S)
+            # Report the failure here, because the process will die without closing its client.
+            if unconfirmed and sigterm.received():
+                text = "%s: the release of %d of its sagas was not confirmed, so they stay owned until their TTL"
+                LOG.error(text, self._wrapped._title, len(unconfirmed))
 
     @cancel_on_caller_deadline
     async def _until_stopped(

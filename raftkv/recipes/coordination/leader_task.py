@@ -177,7 +177,14 @@ async def record_end(
     else:
         is_failure = isinstance(error, Exception) and not isinstance(error, LockLost)
         recorder.end("failed" if is_failure else "interrupted", error_text(error))
-    if held and await recorder.save() and isinstance(error, LockLost) and not was_notified:
+    try:
+        is_saved = held and await recorder.save()
+    except asyncio.CancelledError:
+        # A stop that comes just after the function's end must not leave the run recorded as interrupted.
+        if not was_notified:
+            await recorder.save()
+        raise
+    if is_saved and isinstance(error, LockLost) and not was_notified:
         # The guarded write of the run record has succeeded, so this process still leads. The LockLost therefore
         # concerns another lock that the work held, and counts as a failure.
         log_failure(error, WORK_FAILED_LOG_FORMAT, name)

@@ -78,6 +78,8 @@ SKIPPED_LOG_FORMAT: Final = "raftkv schedule %r: the run for %s is skipped: %s"
 RETRY_DELAY_S: Final = 0.5
 # If the work has not ended this long after `max_runtime`, its process resigns.
 OVERRUN_GRACE_S: Final = 5.0
+# The time for which a stopping leader tries to mark a finished run as done. It outlasts a failover.
+LATE_CLAIM_S: Final = 5.0
 # Check the clock at least this often, in case it was adjusted or the machine was suspended.
 SLEEP_MAX_S: Final = 10.0
 
@@ -394,10 +396,30 @@ class Shift:
         is_complete = not was_notified and (error is None or is_failure)
         try:
             if is_complete and self._schedule.at_least_once:
-                await self._claim(run.time)
+                await self._claim_finished(run.time)
         finally:
             await record_end(self._recorder, self._schedule.name, error, was_notified=was_notified, held=held)
         return is_complete
+
+    async def _claim_finished(self, time: datetime) -> None:
+        """Call `_claim` for a run that has finished. A cancellation waits for that, for up to `LATE_CLAIM_S`."""
+        if being_cancelled():
+            await self._claim_in_time(time)
+            return
+        try:
+            await self._claim(time)
+        except asyncio.CancelledError:
+            if self._leadership.held:
+                await self._claim_in_time(time)
+            raise
+
+    async def _claim_in_time(self, time: datetime) -> None:
+        try:
+            async with asyncio.timeout(LATE_CLAIM_S):
+                await self._claim(time)
+        except (RaftkvError, TimeoutError) as error:
+            text = "raftkv schedule %r: the finished run for %s may be repeated, as it was not marked as done: %r"
+            LOG.error(text, self._schedule.name, time, error)
 
     async def close(self) -> None:
         """Stop the background tasks. If a run was claimed but has not begun, undo the claim for the next leader."""

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Final, TypeAlias
 
-from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
+from raftkv.client import Closed, ConfigError, InvalidRequest, LeaseNotFound, OutcomeUnknown, Unavailable
 from raftkv.client.for_recipes import check_seconds, no_deadline
 from raftkv.common.backoff import Backoff
 from raftkv.common.shield import shield
@@ -36,6 +36,8 @@ LOG: Final = logging.getLogger("raftkv")
 PAUSE_MAX_S: Final = 60.0
 # The time allowed for storing the result of a step that finished after the caller's deadline.
 STORE_RESULT_WAIT_S: Final = 1.0
+# The time for which a stopping worker tries to store a step's result. It outlasts a failover.
+LATE_SAVE_S: Final = 5.0
 # This many consecutive conflicts count as one failure, so that a step cannot retry forever.
 CONFLICTS_MAX: Final = 100
 # After this many workers have died at one step, assume that the step crashes them.
@@ -51,7 +53,12 @@ class TooManyConflicts(RuntimeError):
 
 
 class Execution:
-    """Runs one saga, from the moment this worker claims it until the worker releases or loses it."""
+    """Runs one saga, from the moment this worker claims it until the worker releases or loses it.
+
+    Attributes:
+        late_save: the task that goes on storing a step's result after `run` was cancelled, if there is one. The saga
+            must stay owned until that task has ended.
+    """
 
     def __init__(
         self,
@@ -72,6 +79,8 @@ class Execution:
         self._call_step = call_step
         self._sleep = sleep
         self._failures = failures
+        self._initial_cancel_count = _cancel_count()
+        self.late_save: asyncio.Task[bool] | None = None
         # `ownership.record` is the value of the saga's state key. It is None for a new saga, and so is `stored_state`.
         self.stored_state = None if ownership.record is None else saga_state.from_json(ownership.record)
 
@@ -101,15 +110,17 @@ class Execution:
         else:
             state = replace(saga_state.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
         await self._save(state)
-        initial_cancel_count = _cancel_count()
         while state.open:
-            if _cancel_count() > initial_cancel_count:
+            if self._is_cancelled():
                 # This task was cancelled, but the step suppressed the cancellation in order to finish.
                 raise asyncio.CancelledError
             state = await self._run_current_step(state, self._steps[state.step])
         if not state.finished:
             LOG.error("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
         return state
+
+    def _is_cancelled(self) -> bool:
+        return _cancel_count() > self._initial_cancel_count
 
     async def _run_current_step(self, state: SagaState, step: Step) -> SagaState:
         """Attempt the current step once, then store and return the resulting state."""
@@ -161,26 +172,45 @@ class Execution:
                 except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
                     return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
             finally:
-                attempt._close_and_release_locks()
+                if self.late_save is None:
+                    attempt._close_and_release_locks()
             await pause_after_conflict(conflicts)
         return TooManyConflicts(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
 
     async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
         """Store the state and the writes of a successful step. Return False if a condition of `attempt` fails.
 
-        If the caller's deadline passed during the step, this task may be about to be cancelled. Delay that cancellation
-        by up to `STORE_RESULT_WAIT_S`. Without the delay, the result would be lost, and the step would run again.
+        A cancellation leaves the write to `late_save`, because the step would otherwise run again. If the caller's
+        deadline passed during the step, the cancellation is also delayed by up to `STORE_RESULT_WAIT_S`.
         """
-        if remaining_s() > 0:
-            return await self._save(new_state, attempt)
-        save_task = in_background(self._save(new_state, attempt))
+        is_in_time = remaining_s() > 0
+        save_task = None
         try:
+            if is_in_time and not self._is_cancelled():
+                return await self._save(new_state, attempt)
+            save_task = in_background(self._save_in_time(new_state, attempt))
             return await shield(save_task)
         except asyncio.CancelledError:
-            await asyncio.wait([save_task], timeout=STORE_RESULT_WAIT_S)
+            # The write may be repeated, because it takes effect at most once.
+            if save_task is None or save_task.cancelling():
+                save_task = in_background(self._save_in_time(new_state, attempt))
+            self.late_save = save_task
+            save_task.add_done_callback(lambda _: attempt._close_and_release_locks())
+            if not is_in_time:
+                await asyncio.wait([save_task], timeout=STORE_RESULT_WAIT_S)
             raise
-        finally:
-            save_task.cancel()
+
+    async def _save_in_time(self, new_state: SagaState, attempt: StepAttempt) -> bool:
+        """Call `_save`, but give up after `LATE_SAVE_S`. Log a failure, because the caller may have left."""
+        try:
+            async with asyncio.timeout(LATE_SAVE_S):
+                return await self._save(new_state, attempt)
+        except (TimeoutError, Unavailable, OutcomeUnknown, Closed) as error:
+            reason = str(error) or f"the cluster did not confirm the write within {LATE_SAVE_S:g} s"
+            LOG.error("saga %r: a finished step may run again, as its result was not stored: %s", new_state.id, reason)
+            if isinstance(error, TimeoutError):
+                raise OutcomeUnknown(reason, code="NO_ANSWER") from None
+            raise
 
     async def _save(self, new_state: SagaState, attempt: StepAttempt | None = None) -> bool:
         """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""

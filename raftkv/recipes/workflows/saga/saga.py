@@ -60,14 +60,14 @@ from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.failures import FailureLog, log_outages
 from raftkv.recipes.support.names import Named, check_count, id_as_text
-from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, try_to_own
+from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.timed_wait import TimedWait, within
 from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets, keep_room
 from raftkv.recipes.support.waiting import Deadline
 from raftkv.recipes.workflows.saga import state as saga_state
-from raftkv.recipes.workflows.saga.execution import LOG, Execution, Sleep, StepCaller
+from raftkv.recipes.workflows.saga.execution import LATE_SAVE_S, LOG, Execution, Sleep, StepCaller
 from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
 from raftkv.recipes.workflows.saga.steps import Step, StepAttempt
 
@@ -240,6 +240,8 @@ class Saga(Named):
         self._failures = FailureLog()
         # The background tasks that release unfinished sagas, so that other workers can resume them.
         self._releases: set[asyncio.Task[None]] = set()
+        # The background tasks that store the results of steps whose worker was cancelled.
+        self._late_saves: set[asyncio.Task[bool]] = set()
         self._steps: dict[str, Step] = {}
         for step in steps:
             if not isinstance(step, Step):
@@ -458,6 +460,7 @@ class Saga(Named):
         )
         if isinstance(ownership, NotOwned):
             return ownership
+        execution = None
         try:
             execution = Execution(
                 ownership, self._keys, self._steps, self._retention_leases, call_step, sleep, self._failures
@@ -467,9 +470,18 @@ class Saga(Named):
                 raise LookupError("its state was deleted")
             return await execution.run(state)
         finally:
-            if (release := ownership.release_in_background()) is not None:
-                self._releases.add(release)
-                release.add_done_callback(self._releases.discard)
+            if execution is None or (save := execution.late_save) is None:
+                self._release(ownership)
+            else:
+                self._late_saves.add(save)
+                save.add_done_callback(self._late_saves.discard)
+                save.add_done_callback(lambda _: self._release(ownership))
+                self._client.delay_close(save, LATE_SAVE_S)
+
+    def _release(self, ownership: Ownership) -> None:
+        if (release := ownership.release_in_background()) is not None:
+            self._releases.add(release)
+            release.add_done_callback(self._releases.discard)
 
     @cancel_on_caller_deadline
     async def _work(self, concurrency: int, call_step: StepCaller) -> None:
