@@ -320,7 +320,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
                 policy.lost(loss, is_ending=bool(results) or self._is_stopping)
             except RaftkvError as error:
                 has_room = policy.needs_room(error) and self._make_room()
-                if not (results or has_room or policy.tolerates(error)):
+                if not (results or has_room or policy.worker.survives(error)):
                     raise
             finally:
                 self._was_aborted = self._leadership is not None and self._leadership.has_aborted
@@ -328,7 +328,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             if results and policy.ends_after(results[0], is_stopping=self._is_stopping):
                 # A failure to resign is ignored, because the lease will expire anyway.
                 return results[0].result
-            if self._is_stopping or self._stopped.wait(policy.next_campaign()):
+            policy.end_campaign()
+            if self._is_stopping or self._stopped.wait(policy.worker.next_pause_s()):
                 return None
 
     def _make_room(self) -> bool:

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Generic, Self, TypeVar
 
 from raftkv.client import (
@@ -42,6 +43,7 @@ from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
 from raftkv.recipes.support.failures import OutageLog, is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
+from raftkv.recipes.support.worker import TryAgain, Worker
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -90,9 +92,8 @@ class CampaignPolicy:
     def __init__(self, name: Text, clock: Callable[[], float], pause_s: float | None = None) -> None:
         self._name = name
         self._clock = clock
-        self._pause_s = pause_s
-        # The number of failed campaigns and lost leaderships since the backoff was last reset.
-        self._failures = 0
+        pauses = BACKOFF if pause_s is None else Backoff(pause_s, pause_s)
+        self.worker: Final = Worker(self._log, has_caller=True, pauses=pauses)
         # The time at which this process was elected, or None while it is a candidate.
         self._leading_since: float | None = None
         self._outages = OutageLog(f"raftkv leader task {name!r}", clock)
@@ -117,18 +118,11 @@ class CampaignPolicy:
         """Return whether a quota has rejected the campaign. The task tries again if it can free space in the quota."""
         return self._leading_since is None and isinstance(error, QuotaExceeded)
 
-    def tolerates(self, error: RaftkvError) -> bool:
-        """Return whether the task campaigns again after `error`, which it does only after an outage.
-
-        A lasting outage is logged as an error once a minute.
-        """
-        if not is_outage(error):
-            return False
+    def _log(self, error: Exception) -> None:
         if self._leading_since is None:
             self._outages.add(error)
         else:
             LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
-        return True
 
     def ends_after(self, returned: Returned[T], *, is_stopping: bool) -> bool:
         """Return whether the task ends now that its work has returned. After a known loss, it campaigns again."""
@@ -137,13 +131,11 @@ class CampaignPolicy:
         LOG.warning(RETURNED_AFTER_LOSS_LOG_FORMAT, self._name)
         return False
 
-    def next_campaign(self) -> float:
-        """Count a failure, and return the seconds to wait before the next campaign."""
+    def end_campaign(self) -> None:
+        """Note that this process pauses before it campaigns again. A long leadership makes that pause short."""
         if self._leading_since is not None and self._clock() - self._leading_since > BACKOFF_RESET_S:
-            self._failures = 0
+            self.worker.note_progress()
         self._leading_since = None
-        self._failures += 1
-        return BACKOFF.pause_s(self._failures - 1) if self._pause_s is None else self._pause_s
 
 
 def candidate_value(value: Text) -> bytes:
@@ -344,17 +336,17 @@ class LeaderTask(Named, Generic[T]):
         await background.stop(spare_cleanup=notice_shutdown(self._client))
 
     async def _campaign_despite_errors(self) -> None:
-        while True:
+        async def attempt() -> None:
             try:
                 await self._campaign_until_done()
-            except Exception as error:  # noqa: BLE001 - it is logged
+            except Exception as error:
                 if isinstance(error, Closed) and await is_closed(self._client, self._name):
                     return
                 log_failure(error, WORK_FAILED_LOG_FORMAT, self._name)
                 if not being_cancelled():
-                    await asyncio.sleep(BACKOFF.max_s)
-                    continue
-            return
+                    raise TryAgain from error
+
+        await Worker(None, has_caller=False, pauses=Backoff(BACKOFF.max_s, BACKOFF.max_s)).persist(attempt)
 
     @property
     def leading(self) -> bool:
@@ -415,38 +407,49 @@ class LeaderTask(Named, Generic[T]):
         def is_cancelled() -> bool:
             return cancellation_count() > earlier_cancellations
 
-        while True:
-            # `_lead` adds to this list when `work` returns, because recording the run or resigning may still fail.
-            results: list[Returned[T]] = []
-            try:
-                self._candidate = self._election.campaign(candidate_value(self._value))
-                async with self._candidate as leadership:
-                    policy.elected()
-                    self._leadership = leadership
-                    self._times_led += 1
-                    await self._lead(leadership, results, is_cancelled)
-            except LockLost as loss:
-                policy.lost(loss, is_ending=bool(results) or is_cancelled())
-                # If the leadership was lost while a cancelled `work` was cleaning up, LockLost may have replaced the
-                # CancelledError.
-                if is_cancelled() and not results:
-                    raise asyncio.CancelledError from loss
-            except RaftkvError as error:
-                has_room = policy.needs_room(error) and await self._make_room()
-                # If a cancelled `work` raised this error while cleaning up, the error has replaced the CancelledError,
-                # and the task must still end.
-                if not results and (is_cancelled() or not (has_room or policy.tolerates(error))):
-                    raise
-            except asyncio.CancelledError as error:
-                if is_cancelled():
-                    raise
-                LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
-            finally:
-                self._leadership = None
-            if results and policy.ends_after(results[0], is_stopping=is_cancelled()):
-                # A failure to resign is ignored, because the lease will expire anyway.
-                return results[0].result
-            await asyncio.sleep(policy.next_campaign())
+        attempt = partial(self._campaign_once, policy, is_cancelled)
+        outcome = await policy.worker.persist(attempt, before_pause=policy.end_campaign)
+        if isinstance(outcome, RaftkvError):
+            raise outcome
+        return outcome.result
+
+    async def _campaign_once(
+        self, policy: CampaignPolicy, is_cancelled: Callable[[], bool]
+    ) -> Returned[T] | RaftkvError:
+        """Campaign, and call `work` as the leader. Return the result or the error with which the task must end."""
+        # `_lead` adds to this list when `work` returns, because recording the run or resigning may still fail.
+        results: list[Returned[T]] = []
+        try:
+            self._candidate = self._election.campaign(candidate_value(self._value))
+            async with self._candidate as leadership:
+                policy.elected()
+                self._leadership = leadership
+                self._times_led += 1
+                await self._lead(leadership, results, is_cancelled)
+        except LockLost as loss:
+            policy.lost(loss, is_ending=bool(results) or is_cancelled())
+            # If the leadership was lost while a cancelled `work` was cleaning up, LockLost may have replaced the
+            # CancelledError.
+            if is_cancelled() and not results:
+                raise asyncio.CancelledError from loss
+        except RaftkvError as error:
+            has_room = policy.needs_room(error) and await self._make_room()
+            # If a cancelled `work` raised this error while cleaning up, the error has replaced the CancelledError, and
+            # the task must still end.
+            if is_cancelled() and not results:
+                return error
+            if not (results or has_room):
+                raise
+        except asyncio.CancelledError as error:
+            if is_cancelled():
+                raise
+            LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
+        finally:
+            self._leadership = None
+        if results and policy.ends_after(results[0], is_stopping=is_cancelled()):
+            # A failure to resign is ignored, because the lease will expire anyway.
+            return results[0]
+        raise TryAgain
 
     async def _make_room(self) -> bool:
         return self._expendable is not None and await make_room(self._client, self._expendable)

@@ -75,10 +75,14 @@ class Worker:
             self._log(error)
         return True
 
+    def next_pause_s(self) -> float:
+        """Count a failed attempt, and return the seconds until the next attempt is due."""
+        self.failures += 1
+        return self._pauses.pause_s(self.failures - 1)
+
     async def pause(self) -> None:
         """Count a failed attempt, and wait until the next attempt is due."""
-        self.failures += 1
-        await asyncio.sleep(self._pauses.pause_s(self.failures - 1))
+        await asyncio.sleep(self.next_pause_s())
 
     def note_progress(self) -> None:
         """Make the next pause the shortest again. An attempt that runs for long calls this once it works."""

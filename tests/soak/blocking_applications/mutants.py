@@ -17,6 +17,7 @@ from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.keepalive import LeaseKeepAlive
 from raftkv.client.coordination.open_blocks import OpenBlock
 from raftkv.common import lock_keys
+from raftkv.common.backoff import Backoff
 from raftkv.recipes import blocking as recipes
 from raftkv.recipes.blocking.worker_pool import WorkerPool
 from raftkv.recipes.coordination.leader_task import CampaignPolicy
@@ -56,8 +57,14 @@ def no_campaign_after_a_loss() -> None:
 
     The standby takes over, so the jobs still run for a while.
     """
-    next_campaign = CampaignPolicy.next_campaign
-    CampaignPolicy.next_campaign = lambda policy: 3600 if policy._leading_since else next_campaign(policy)
+    end_campaign = CampaignPolicy.end_campaign
+
+    def pause_for_an_hour_after_leading(policy):
+        if policy._leading_since:
+            policy.worker._pauses = Backoff(3600, 3600)
+        end_campaign(policy)
+
+    CampaignPolicy.end_campaign = pause_for_an_hour_after_leading
 
 
 @mutant

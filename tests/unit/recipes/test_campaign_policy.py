@@ -56,11 +56,12 @@ def test_only_a_long_leadership_resets_the_backoff(led_s, pause_s, is_outage):
     """A leadership of more than 10 s resets the pause to 1 s, whether it ends with an outage or with a lost lock."""
     clock = mock.Mock(return_value=0)
     policy = leader_task.CampaignPolicy("job", clock)
-    assert [policy.next_campaign() for _ in range(2)] == [1, 2]
+    assert [policy.worker.next_pause_s() for _ in range(2)] == [1, 2]
     policy.elected()
     clock.return_value = led_s
     if is_outage:
-        assert policy.tolerates(Unavailable("down"))
+        assert policy.worker.survives(Unavailable("down"))
     else:
         policy.lost(LockLost("lost"), is_ending=False)
-    assert policy.next_campaign() == pause_s
+    policy.end_campaign()
+    assert policy.worker.next_pause_s() == pause_s
