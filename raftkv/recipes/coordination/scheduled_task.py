@@ -43,15 +43,14 @@ from raftkv.client import (
     Leadership,
     LockLost,
     NotLeading,
-    OutcomeUnknown,
     PermissionDenied,
     Put,
     RaftkvError,
     Text,
     TxnResult,
-    Unavailable,
 )
 from raftkv.client.for_recipes import body_of, check_seconds
+from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import ctrl_c
 from raftkv.recipes.coordination import job_records, owing, timetables
@@ -69,6 +68,7 @@ from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task,
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.transactions import overwrite, write_timeout
+from raftkv.recipes.support.worker import TryAgain, Worker
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -235,8 +235,7 @@ class Shift:
         self._limit: asyncio.Task[None] | None = None
         # The error to record if the current run has exceeded `max_runtime`, and otherwise None.
         self._overrun: JobFailed | None = None
-        # The number of failed attempts of the call that `_until_response` is repeating.
-        self._failure_count = 0
+        self._worker = Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S))
         self._woken = asyncio.Event()
         self._background = BackgroundTasks(f"raftkv schedule {schedule.name!r}")
 
@@ -484,7 +483,7 @@ class Shift:
         self._ledger = replace(self._ledger, done=time)
 
     async def _commit(self, branches: Branches) -> TxnResult:
-        timeout = write_timeout(self._client, self._failure_count)
+        timeout = write_timeout(self._client, self._worker.failures)
         return await self._client.commit(branches, guards=[self._guard], timeout=timeout)
 
     async def _read_controls(self) -> None:
@@ -501,24 +500,20 @@ class Shift:
         self._controls = {item.key: item for item in found.items}
 
     async def _watch_controls(self) -> None:
-        while True:
-            with contextlib.suppress(RaftkvError):
-                async with self._client.watch(self._keys.requested, filters=["nodelete"]) as watch:
-                    # Wake `next_run` once, in case a run was requested before the watch began.
+        async def watch_requests() -> None:
+            async with self._client.watch(self._keys.requested, filters=["nodelete"]) as watch:
+                # Wake `next_run` once, in case a run was requested before the watch began.
+                self.wake()
+                async for _ in watch:
                     self.wake()
-                    async for _ in watch:
-                        self.wake()
-            await asyncio.sleep(SLEEP_MAX_S)
+            raise TryAgain
+
+        # Trouble is not logged, because the user's role may cover only the election and the key `done`.
+        with contextlib.suppress(Closed):
+            await Worker(None, has_caller=False, pauses=Backoff(SLEEP_MAX_S, SLEEP_MAX_S)).persist(watch_requests)
 
     async def _until_response(self, call: Callable[[], Awaitable[T]]) -> T:
-        self._failure_count = 0
-        while True:
-            try:
-                return await call()
-            except OutcomeUnknown, Unavailable:
-                self._failure_count += 1
-                self._leadership.check()
-                await asyncio.sleep(RETRY_DELAY_S)
+        return await self._worker.persist(call, before_pause=self._leadership.check)
 
 
 class ScheduledTask(Named):
