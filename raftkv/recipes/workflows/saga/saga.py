@@ -41,7 +41,6 @@ from raftkv.client import (
     RaftkvError,
     Text,
     TxnResult,
-    Unavailable,
 )
 from raftkv.client.for_recipes import (
     SharedLease,
@@ -53,6 +52,7 @@ from raftkv.client.for_recipes import (
     notice_shutdown,
     outside_blocks,
 )
+from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import cancellation_count
 from raftkv.common.prefixes import prefix_end
 from raftkv.common.randomness import RANDOM
@@ -66,6 +66,7 @@ from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.timed_wait import TimedWait, within
 from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets, keep_room
 from raftkv.recipes.support.waiting import Deadline
+from raftkv.recipes.support.worker import TryAgain, Worker
 from raftkv.recipes.workflows.saga import state as saga_state
 from raftkv.recipes.workflows.saga.execution import LATE_SAVE_S, LOG, Execution, Sleep, StepCaller
 from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
@@ -109,20 +110,18 @@ class Backlog:
 
     async def keep_up_to_date(self) -> None:
         """Keep the backlog up to date, until the client is closed."""
-        while True:
-            try:
-                revision = await self._reload()
-                async with self._client.watch(
-                    self._keys.work_prefix, prefix=True, start_revision=revision + 1
-                ) as watch:
-                    async for batch in watch.batches():
-                        for event in batch:
-                            self._update_key(event.key, exists=event.kind == "put")
-                return
-            except Compacted, Unavailable:
-                await asyncio.sleep(RETRY_DELAY_S)
-            except Closed:
-                return
+        with contextlib.suppress(Closed):
+            await Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S)).persist(self._follow)
+
+    async def _follow(self) -> None:
+        try:
+            revision = await self._reload()
+            async with self._client.watch(self._keys.work_prefix, prefix=True, start_revision=revision + 1) as watch:
+                async for batch in watch.batches():
+                    for event in batch:
+                        self._update_key(event.key, exists=event.kind == "put")
+        except Compacted as error:
+            raise TryAgain from error
 
     async def _reload(self) -> int:
         """Rebuild the backlog from the cluster, and return the revision of the read."""
