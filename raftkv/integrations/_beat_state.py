@@ -20,7 +20,7 @@ from typing import Any, Final
 from celery import schedules
 
 from raftkv import ConfigError
-from raftkv.recipes.coordination import owing, timetables
+from raftkv.recipes.coordination import owing, restores, timetables
 from raftkv.recipes.coordination.job_records import DAMAGE, JobRun, decode_settings, decode_time, entry_for
 from raftkv.recipes.coordination.timetables import Settings, Times, Timetable
 
@@ -51,6 +51,9 @@ class State:
     # (see `owing.Ledger`). Both fields are cleared when the next run is claimed.
     skip_until: datetime | None = None
     kept: datetime | None = None
+    # If the state was rewritten since its last claim, as for a changed entry, the revision of that claim. The rewrite
+    # would otherwise hide that `last_run_at` comes from a backup.
+    claim_revision: int | None = None
 
     @classmethod
     def of_new(cls, entry: Any) -> State:
@@ -72,6 +75,7 @@ class State:
                 decode_settings(times) if times else None,
                 is_moved=bool(members.get("is_moved")) or not count,
                 is_awaited=bool(members.get("is_awaited")),
+                claim_revision=int(members.get("claim_revision", 0)) or None,
                 **moments,
             )
         except DAMAGE:
@@ -110,7 +114,23 @@ class State:
         count = self.total_run_count + is_sent
         last_run = scheduled if is_sent else self._last_run(self._timetable())
         state = replace(self, last_run_at=_now(entry), total_run_count=count, is_moved=not is_sent, last_run=last_run)
-        return replace(state, skip_until=None, kept=None)
+        return replace(state, skip_until=None, kept=None, claim_revision=None)
+
+    def after_restore(self, entry: Any, restored_at: datetime) -> tuple[State, JobRun] | None:
+        """Return the state that skips the runs that were due by `restored_at`, and their record; None if none was."""
+        # Convert the time to the entry's clock, which may differ from the system clock.
+        restored_at += _now(entry) - datetime.now(UTC)
+        timetable = self._timetable()
+        is_plain = type(entry.schedule) in (schedules.crontab, schedules.schedule)
+        if timetable is not None and is_plain and not getattr(entry.schedule, "relative", False):
+            ledger, not_run = self._ledger().after_restore(timetable, restored_at)
+        else:
+            ledger, first = owing.Ledger(restored_at), self._first_due(entry)
+            not_run = owing.NotRun(first, restores.REASON, by_change=False) if first < restored_at else None
+        if not_run is None:
+            return None
+        state = replace(self, last_run_at=ledger.settled, is_moved=True, last_run=self._last_run(timetable))
+        return replace(state, skip_until=None, kept=None, claim_revision=None), entry_for(not_run)
 
     def retired_by(self, started_at: datetime) -> State:
         """Return the state to store when the active beat instance does not have this entry in its schedule.
@@ -166,6 +186,14 @@ class State:
         if ledger.kept:
             state = replace(state, last_run_at=ledger.kept - _INSTANT, skip_until=ledger.settled, kept=ledger.kept)
         return state, list(map(entry_for, not_run))
+
+    def _first_due(self, entry: Any) -> datetime:
+        """Return Celery's estimate of the first time after `last_run_at`, or `last_run_at` if the schedule has none."""
+        try:
+            remaining: timedelta = entry.schedule.remaining_estimate(entry.last_run_at)
+        except NotImplementedError:
+            return self.last_run_at
+        return _now(entry) + remaining
 
     def _ledger(self) -> owing.Ledger:
         return owing.Ledger(self.last_run_at, self.skip_until, self.kept)

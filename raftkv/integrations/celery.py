@@ -117,6 +117,8 @@ class Scheduler(beat.Scheduler):
     If you remove an entry and add it again, the runs that were due before the new instance started are skipped. A
     rolling deployment is the exception: if the instance that lacked the entry was already running when the entry was
     first added, an overdue run is sent.
+
+    After a restore, the runs that were due before it are recorded as missed, because they may have been sent.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
@@ -352,6 +354,8 @@ class Scheduler(beat.Scheduler):
         group = self._group
         revision = state.mod_revision if state else 0
         stored = State.decode(state.value) if state else None
+        if stored is not None:
+            stored = replace(stored, claim_revision=stored.claim_revision or revision)
         if entry is None:
             # This instance does not have the entry, but another version of the application may. So keep the entry's
             # state for `RETIRED_S` instead of deleting it.
@@ -375,7 +379,7 @@ class Scheduler(beat.Scheduler):
             stored.copy_to(entry)
             if name in group.requested() and group.claim_request(name):
                 self._send(sender, producer, name, entry, None, lambda: group.request(name))
-            if is_due and not sender.trouble:
+            if is_due and not sender.trouble and not self._skip_after_restore(name, entry, stored, revision):
                 is_paused = group.is_paused(name)
                 scheduled, missed = stored.owed(entry)
                 claimed = stored.after_time(entry, scheduled, is_sent=not is_paused).encode()
@@ -387,6 +391,18 @@ class Scheduler(beat.Scheduler):
                         stored = replace(stored, skip_until=missed.scheduled, kept=None)
                     give_back = partial(self._give_back, name, claimed, stored.encode())
                     self._send(sender, producer, name, entry, scheduled or self._forecasts[name].time, give_back)
+
+    def _skip_after_restore(self, name: str, entry: Any, stored: State, revision: int) -> bool:
+        """Claim the entry's runs that were due before a restore, and record them as missed. Return whether any was."""
+        restored_at = self._group.restore_time(stored.claim_revision or revision)
+        if restored_at is None or (skipped := stored.after_restore(entry, restored_at)) is None:
+            return False
+        state, missed = skipped
+        is_paused = self._group.is_paused(name)
+        if self._group.claim(name, revision, state.encode()) and not is_paused:
+            LOG.warning("beat: %s is not sent for %s: %s", name, missed.scheduled, missed.error)
+            self._group.note(name, missed)
+        return True
 
     def _send(
         self,

@@ -64,7 +64,10 @@ class JobStore(BaseJobStore):
 
     The job store remembers the scheduled time of each job's last run. The job never runs again for that time or an
     earlier one, even if a process stores such a time as the job's next run time. After a job has finished or was
-    removed, its last run is remembered for a day.
+    removed, its last run is remembered for a day. After a restore, the times that had come before it are recorded as
+    missed, because they may have run after the backup.
+
+    The wait for one takeover does not count toward a job's `misfire_grace_time`.
 
     The active process keeps all jobs in memory. Whenever a job changes, the process scans all jobs except finished
     one-off jobs.
@@ -268,6 +271,8 @@ class JobStore(BaseJobStore):
                 new = replace(change(old), write=token)
                 ttl = None if new.job else REMEMBER_S
                 revision = item.mod_revision if item else 0
+                if new.next and new.next == old.next:
+                    new = replace(new, next_revision=old.next_revision or revision)
                 client.put(key, msgspec.json.encode(new), ttl=ttl, if_revision=revision, guards=())
                 return
             except ConditionFailed:

@@ -39,7 +39,10 @@ from raftkv import (
     host_process,
 )
 from raftkv.integrations.apscheduler.states import LOG, REMEMBER_S, UNKNOWN_OUTCOMES_MAX, State
-from raftkv.recipes.blocking import JobGroup, JobPlan
+from raftkv.integrations.apscheduler.takeover import Takeover
+from raftkv.recipes.blocking import JobGroup, JobPlan, JobRun
+from raftkv.recipes.coordination import restores
+from raftkv.recipes.coordination.timetables import MISSED_COUNT_MAX
 
 # All jobs with a date trigger share one list of run records, which has this name.
 ONE_OFF: Final = "(one-off)"
@@ -159,6 +162,7 @@ class Dispatcher:
         self._alias = alias
         self._group = JobGroup(client, name, ttl=ttl)
         self._ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+        self._takeover = Takeover(self._ttl_s)
         # The revision, stored state and `JobPlan` of each job, by job ID.
         self._states: dict[str, tuple[int, State, JobPlan]] = {}
         # The entries of `_states` that have a job or a schedule, which excludes finished one-off jobs. Scans of the
@@ -300,6 +304,7 @@ class Dispatcher:
             if obstacle:
                 self._give_back(refused_only=False)
                 self._group.resign(obstacle)
+                self._takeover.note_resigned()
                 if is_last:
                     break
                 if not (self._hindrance or self._is_stopping):
@@ -368,7 +373,9 @@ class Dispatcher:
     def _claim_all(self) -> float:
         """Claim the runs that are due. Return the number of seconds to wait before checking again."""
         if (changes := self._group.changed_states()) is None:
+            self._takeover.note_standing_by(datetime.now(UTC))
             return WAIT_MAX_S
+        self._takeover.note_active(datetime.now(UTC))
         began = time.monotonic()
         for job_id, item in changes.items():
             self._take_in(job_id, item)
@@ -505,24 +512,41 @@ class Dispatcher:
             if not (due := job._get_run_times(now)):
                 # No run is due after all, because the clock was set back.
                 return
+            # The times up to a restore get a claim of their own, which starts no run.
+            restored_at = self._group.restore_time(state.next_revision or revision)
+            before_restore = [moment for moment in due if restored_at and moment.astimezone(UTC) <= restored_at]
+            due = before_restore or due
             following = job.trigger.get_next_fire_time(due[-1], now)
             times = [moment for moment in due if not state.done or moment.astimezone(UTC) > state.done]
-            times = times[-1:] if job.coalesce else times
+            times = times[-1:] if job.coalesce and not before_restore else times
             done = times[-1].astimezone(UTC) if times else state.done
             new = replace(state, next=following and following.astimezone(UTC), done=done, claim=uuid.uuid4().hex)
-            new = new if following else replace(new, job="")
+            new = replace(new, job=state.job if following else "", next_revision=0)
             is_paused = bool(state.schedule) and self._group.is_paused(job.id)
             ttl = None if following else REMEMBER_S
             undo = (state, new)
             if not self._group.claim(job.id, revision, msgspec.json.encode(new), ttl=ttl) or is_paused:
                 return
+            if before_restore and times:
+                self._note_missed_in_restore(job.id, state, times)
+                return
         if times:
+            if job.misfire_grace_time is not None:
+                # This changes only the copy of the job that is loaded for this run.
+                job.misfire_grace_time += self._takeover.excused_s(times[0].astimezone(UTC))
             firing = _Firing(job, job.executor, times, _history(job.id, state), undo)
             job.trigger, job.next_run_time = _Claimed(str(job.trigger), times, following), times[0]
             job.executor = self._gate
             with self._lock:
                 self._claimed[job.id] = firing
             self._wake_scheduler()
+
+    def _note_missed_in_restore(self, job_id: str, state: State, times: list[datetime]) -> None:
+        LOG.warning("Job %r is not run for %s: %s", job_id, times[-1], restores.REASON)
+        history = _history(job_id, state)
+        error = f"{job_id}: {restores.REASON}" if history == ONE_OFF else restores.REASON
+        count = min(len(times), MISSED_COUNT_MAX)
+        self._group.note(history, JobRun("missed", times[-1].astimezone(UTC), error=error, count=count))
 
     def _wake_scheduler(self) -> None:
         try:

@@ -40,6 +40,9 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     # A random token that identifies the leader's last claim, so that the leader can recognize its own change after a
     # lost response.
     claim: str = ""
+    # If a `JobStore` has rewritten the job and kept `next`, the revision at which `next` was first stored. A process
+    # that adds its jobs again after a restore would otherwise hide that `next` comes from the backup.
+    next_revision: int = 0
 
     @classmethod
     def of(cls, item: KeyValue | None) -> State:

@@ -135,6 +135,26 @@ def test_a_time_that_has_fired_stays_done_whatever_a_slow_worker_stores(start):
     assert sorted(settle(start, scheduler, 2)) == [("cron", PAST), ("once", PAST)]
 
 
+@pytest.mark.slow
+def test_a_takeover_is_no_lateness_but_a_time_without_a_scheduler_is(start, jobs, blocking_client):
+    """Another candidate leads and runs nothing, like a dead process whose lease has yet to expire.
+
+    Both jobs may be 3 s late. "early" was due 10 s before the scheduler started, and "during" waits 3.5 s for it.
+    """
+    with blocking_client.election("app/.group/leader").campaign("dead"):
+        scheduler = start()
+        until(lambda: len(blocking_client.range("app/.group/leader/", prefix=True).items) == 2)
+        now = datetime.now(UTC)
+        scheduler.add_job(int, "date", id="early", run_date=now - timedelta(seconds=10), misfire_grace_time=3)
+        scheduler.add_job(int, "date", id="during", run_date=now, misfire_grace_time=3)
+        until(lambda: datetime.now(UTC) > now + timedelta(seconds=3.5))
+    until(lambda: len([each for each in outcomes(jobs, "(one-off)") if each[0] != "running"]) == 2)
+    until(lambda: start.ran, timeout_s=10)
+    assert [job for job, _ in start.ran] == ["during"]
+    missed = ("missed", "early: it would have started later than its misfire_grace_time allows")
+    assert missed in outcomes(jobs, "(one-off)")
+
+
 def test_a_starting_worker_keeps_the_firing_that_is_waiting(start):
     """A worker replaces an overdue job with the same definition, as at each start. The overdue time still runs."""
     start(paused=True).add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="job")

@@ -54,6 +54,7 @@ def group(monkeypatch):
     group.requested.return_value = ()
     group.reserved.return_value = 0
     group.is_paused.return_value = False
+    group.restore_time.return_value = None
     monkeypatch.setattr(dispatcher, "JobGroup", lambda *_, **__: group)
     monkeypatch.setattr("raftkv.integrations.apscheduler.JobGroup", lambda *_, **__: group)
     return group
