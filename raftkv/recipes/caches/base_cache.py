@@ -57,7 +57,7 @@ from raftkv.host_process import register_for_fork
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.resilience.deadlines import deadline
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
-from raftkv.recipes.support.failures import FailureLog, OutageLog, is_outage
+from raftkv.recipes.support.failures import FailureLog, TroubleLog
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -99,12 +99,11 @@ class WriteBehind(Generic[V]):
         self._write = write
         self._delay_s = delay_s
         self._tasks = tasks
-        self._title = title
         self._client = client
         # This mutex prevents two writes of the same key from being reordered.
         self._flush_mutex = asyncio.Lock()
         self._delayed_flush_task: asyncio.Task[None] | None = None
-        self._failures = FailureLog()
+        self._trouble = TroubleLog(title, "buffered writes are still pending")
         # True once lost writes need no further warning: either a warning was issued, or `close` reports the loss
         # itself.
         self.is_reported = False
@@ -174,24 +173,22 @@ class WriteBehind(Generic[V]):
             raise error
 
     async def _write_later(self) -> None:
-        outages = OutageLog(self._title, asyncio.get_running_loop().time, "buffered writes are still pending")
         pause_s = max(self._delay_s, RETRY_DELAY_S)
         worker = Worker(None, has_caller=False, pauses=Backoff(pause_s, pause_s))
 
         async def write() -> None:
             if (error := await self._write_all()) is None:
                 return
-            if is_outage(error):
-                outages.add(error, is_repeat=worker.failures > 0)
-            else:
-                self._failures.add(error, "raftkv cache: %d writes are still pending", len(self.pending.by_key))
+            self._trouble.add(error, is_repeat=worker.failures > 0)
             # The source may raise any exception, and only a closed client ends the retries.
             raise error if isinstance(error, Closed) else TryAgain
 
         with contextlib.suppress(Closed):
             while self.pending.by_key:
                 await asyncio.sleep(self._delay_s)
-                await worker.persist(write)
+                with self._trouble.reporting_outages(self._client):
+                    await worker.persist(write)
+                self._trouble.note_progress()
 
     @cancel_on_caller_deadline
     async def _write_all(self) -> Exception | None:

@@ -15,17 +15,15 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Text
 from raftkv.client.for_recipes import Decoder, to_bytes
-from raftkv.common.backoff import Backoff
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.worker import Worker
 
 T = TypeVar("T")
-# The delay before a failed read is retried.
-RETRY_DELAY_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,19 +64,20 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
         prefix: False follows only the key that is exactly `key`.
 
     Raises:
-        Unavailable: the initial read timed out. After that read, `follow` waits indefinitely for the cluster.
+        Unavailable: the initial read timed out. After that read, `follow` waits out outages, and logs them.
         InvalidRequest: the cluster rejects the read or the watch permanently.
     """
     check_client(client, AsyncClient)
-    async with aclosing(follow_in_place(client, key, prefix=prefix)) as states:
-        async for state in states:
-            yield replace(state, items=dict(state.items))
+    with TroubleLog(f"raftkv follow {key!r}", "sees no changes for now").reporting_outages(client):
+        async with aclosing(follow_in_place(client, key, prefix=prefix)) as states:
+            async for state in states:
+                yield replace(state, items=dict(state.items))
 
 
 async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys]:
     """Yield the same states as `follow`, but update one shared `items` dict in place instead of copying it.
 
-    The cost of a change therefore does not grow with the number of keys.
+    The cost of a change therefore does not grow with the number of keys. The caller must log outages itself.
     """
     items: dict[bytes, KeyValue] = {}
     read_result = await client.range(key, prefix=prefix, serializable=False)
@@ -128,5 +127,5 @@ def _state_after(items: dict[bytes, KeyValue], events: tuple[Event, ...], revisi
 async def read_until_success(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
     """Read the keys linearizably, and keep retrying for as long as the cluster is unavailable."""
     # Even without a timeout, the client may run out of retries.
-    worker = Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S))
+    worker = Worker(None, has_caller=True)
     return await worker.persist(lambda: client.range(key, prefix=prefix, serializable=False, timeout=None))

@@ -37,6 +37,7 @@ from raftkv.client import (
     Put,
     RaftkvError,
     Text,
+    Unavailable,
 )
 from raftkv.client.for_recipes import to_bytes
 from raftkv.recipes.coordination import job_records, restores
@@ -45,10 +46,12 @@ from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S, Recorder, 
 from raftkv.recipes.coordination.job_records import JobKeys, JobPlan, JobRun, Record
 from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.stray_keys import StrayKeySweeper
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import commit_with_retries
+from raftkv.recipes.support.trouble import Trouble, classify
 
 T = TypeVar("T")
 Ending: TypeAlias = Literal["succeeded", "failed", "interrupted", "missed"]
@@ -151,6 +154,7 @@ class JobGroup(Named):
         self._folder = to_bytes(name, "name") + b"/"
         self._task = LeaderTask(client, self._prefix + b"leader", self._lead, value=owner, ttl=ttl, record=False)
         self._ttl = ttl
+        self._trouble = TroubleLog(f"raftkv job group {name!r}", "starts no jobs for now")
         self._is_campaigning = False
         # If this is True, the leader writes a key for each unfinished run when it leaves the election, so that the next
         # leader knows of those runs. `resign` sets it.
@@ -292,7 +296,7 @@ class JobGroup(Named):
             return (await self._client.put(key, state, ttl=ttl, if_revision=revision, guards=guards)).revision
 
         try:
-            term.written_revision = await with_room(self._client, self._keys(job), lambda: _until_known(write))
+            term.written_revision = await with_room(self._client, self._keys(job), lambda: self._until_known(write))
         except ConditionFailed, LockLost:
             # No attempt of the write can succeed from now on, but an earlier attempt may have succeeded. Read the key
             # to find out.
@@ -356,7 +360,7 @@ class JobGroup(Named):
         # Only the leader deletes a request, so it does not matter which attempt of this transaction has deleted it.
         delete = Branches((Key(item.key).mod_revision == item.mod_revision,), (Delete(item.key),))
         try:
-            await _until_known(lambda: self._client.commit(delete, guards=[term.guard]))
+            await self._until_known(lambda: self._client.commit(delete, guards=[term.guard]))
         except LockLost:
             return False
         # A concurrent call may have claimed the same request in the meantime.
@@ -410,6 +414,18 @@ class JobGroup(Named):
         segment = to_bytes(job, "job").replace(b"%", b"%25").replace(b"/", b"%2F") or b"%"
         segment = b"%2E" + segment[1:] if segment.startswith(b".") else segment
         return JobKeys(self._folder + segment, "scheduled", grouped=True)
+
+    async def _until_known(self, write: Callable[[], Awaitable[T]]) -> T:
+        """Call the conditional write `write`. If it raises `OutcomeUnknown`, repeat it until the cluster responds."""
+        try:
+            return await write()
+        except OutcomeUnknown:
+            return await until_answered(write, self._trouble.add)
+        except Unavailable as error:
+            # A scheduler just tries again. An outage ends the leadership and is logged then, but a full cluster is not.
+            if classify(error) is Trouble.NO_SPACE:
+                self._trouble.add(error)
+            raise
 
     async def _leave(self, *, reserve: bool) -> None:
         if self._is_campaigning:
@@ -593,11 +609,3 @@ def _set(mapping: dict[str, T], key: str, value: T | None) -> None:
         mapping.pop(key, None)
     else:
         mapping[key] = value
-
-
-async def _until_known(write: Callable[[], Awaitable[T]]) -> T:
-    """Call the conditional write `write`. If it raises `OutcomeUnknown`, repeat it until the cluster responds."""
-    try:
-        return await write()
-    except OutcomeUnknown:
-        return await until_answered(write)

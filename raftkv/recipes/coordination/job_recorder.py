@@ -26,7 +26,6 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
-from raftkv.common.backoff import Backoff
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_records import RUNS_MAX, JobKeys, JobRun, Outcome, Record
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
@@ -37,7 +36,6 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 # The longest time for which a job waits for its run records to be written.
 WAIT_MAX_S: Final = 2.0
-RETRY_AFTER_OUTAGE_S: Final = 0.5
 RETRY_AFTER_REFUSAL_S: Final = 10.0
 
 
@@ -65,9 +63,12 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
     return True
 
 
-async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
-    """Return the result of `call`, and retry it for as long as it raises `Unavailable` or `OutcomeUnknown`."""
-    return await Worker(None, has_caller=True, pauses=Backoff(RETRY_AFTER_OUTAGE_S, RETRY_AFTER_OUTAGE_S)).persist(call)
+async def until_answered(call: Callable[[], Awaitable[T]], log: Callable[[Exception], object] | None = None) -> T:
+    """Return the result of `call`, and retry it for as long as the cluster is unreachable or full.
+
+    Without `log`, the trouble is left to the job's `LeaderTask` to log.
+    """
+    return await Worker(log, has_caller=True).persist(call)
 
 
 async def with_room(client: AsyncClient, keys: JobKeys, write: Callable[[], Awaitable[T]]) -> T:

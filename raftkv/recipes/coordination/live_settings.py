@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from raftkv.client import (
     AsyncClient,
@@ -22,12 +22,11 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, to_bytes
-from raftkv.common.backoff import Backoff
 from raftkv.common.user_text import as_utf8
 from raftkv.recipes.coordination.following import read_until_success
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.codec import check_decodable
-from raftkv.recipes.support.failures import LOG, FailureLog, OutageLog, is_outage
+from raftkv.recipes.support.failures import LOG, TroubleLog
 from raftkv.recipes.support.misspelt_fields import misspelt_fields
 from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -37,7 +36,6 @@ from raftkv.recipes.support.waiting import Deadline
 from raftkv.recipes.support.worker import TryAgain, Worker
 
 T = TypeVar("T")
-RETRY_DELAY_S: Final = 1.0
 
 
 class LiveSettings(Named, Generic[T]):
@@ -222,14 +220,10 @@ class LiveSettings(Named, Generic[T]):
         await self._has_tried.wait()
 
     async def _follow(self) -> None:
-        failures = FailureLog()
-        outages = OutageLog("raftkv settings", asyncio.get_running_loop().time, f"cannot load {self._name!r}")
+        trouble = TroubleLog("raftkv settings", f"cannot load {self._name!r}")
 
         def note(error: Exception) -> None:
-            if is_outage(error):
-                outages.add(error, is_repeat=isinstance(self._error, RaftkvError))
-            else:
-                failures.add(error, "raftkv settings: cannot load %r", self._name)
+            trouble.add(error)
             self._error = error
             self._has_tried.set()
 
@@ -244,8 +238,8 @@ class LiveSettings(Named, Generic[T]):
                 note(error)
                 raise TryAgain from error
 
-        with suppress(Closed):
-            await Worker(note, has_caller=False, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S)).persist(read_and_watch)
+        with suppress(Closed), trouble.reporting_outages(self._client):
+            await Worker(note, has_caller=False).persist(read_and_watch)
 
     async def _follow_from(self, read: RangeResult) -> bool:
         """Apply `read` and the later changes. Return True if a new read is needed, and False if the watch was closed.

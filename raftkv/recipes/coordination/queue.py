@@ -73,6 +73,7 @@ from raftkv.common.prefixes import prefix_end
 from raftkv.common.shield import shield
 from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S, ItemWait, request_limit_s
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -166,6 +167,7 @@ class Queue(Named):
             check_count("max_deliveries", max_deliveries, DELIVERIES_MAX)
         self._key_prefix = recipe_key_prefix(name, kind=self._key_kind)
         self._spare_key = self._key_prefix + b"spare"
+        self._trouble = TroubleLog(f"raftkv queue {name!r}", "takes no items for now")
         self._use_keys(b"all/", b"line")
 
     def _use_keys(self, part: bytes, line: bytes) -> None:
@@ -299,6 +301,10 @@ class Queue(Named):
     def _item(self, found: KeyValue) -> Item:
         """Return the item that is stored in this key."""
         return Item(found.key.removeprefix(self._items_prefix), found.value)
+
+    async def _has_claims(self) -> bool:
+        found = await self._client.range(self._claims_prefix, prefix=True, keys_only=True, limit=1, serializable=False)
+        return bool(found.items)
 
     def _claim_of(self, key: bytes) -> bytes:
         """Return the key of the claim on an item."""

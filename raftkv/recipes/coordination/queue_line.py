@@ -11,13 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, Unavailable
 from raftkv.common.randomness import RANDOM
-from raftkv.recipes.support.failures import LOG, log_outages
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
@@ -36,7 +34,8 @@ RACE_PAUSE_S: Final = (0.05, 0.2)
 RELEASE_TIMEOUT_S: Final = 2.0
 # A consumer polls a full quota at this interval, because space may be freed by keys that the queue does not watch.
 QUOTA_POLL_S: Final = 0.25
-QUOTA_WARNING_AFTER_S: Final = 10.0
+# A consumer that finds no room for this long logs that.
+QUOTA_CHECK_S: Final = 10.0
 
 
 class _TimeIsOver(Exception):
@@ -72,6 +71,7 @@ class ItemWait(Generic[T]):
         self._attempt = attempt
         self._ttl_s = min(ttl_s, LINE_LOCK_TTL_S)
         self._is_behind_others = False
+        self._trouble = queue._trouble
 
     async def run(self) -> T:
         """Wait for a free item, and return the result of the attempt that has taken it."""
@@ -103,20 +103,13 @@ class ItemWait(Generic[T]):
                 # Queue up again, at the end of the line.
                 continue
             self._is_behind_others = False
-            reporting = in_background(self._log_outages_after_loss(line_lock))
             try:
-                while result is None and not line_lock.lost.is_set():
-                    result = await self._take_or_watch()
+                with self._trouble.reporting_outages(self._queue._client):
+                    while result is None and not line_lock.lost.is_set():
+                        result = await self._take_or_watch()
             finally:
-                reporting.cancel()
                 await self._leave_line(line_lock)
         return result
-
-    async def _log_outages_after_loss(self, line_lock: Lock) -> None:
-        # The first consumer in line only waits for a watch, which waits out any outage in silence.
-        await line_lock.lost.wait()
-        queue = self._queue
-        await log_outages(queue._client, f"raftkv queue {queue._name!r}", queue._watch_prefix)
 
     async def _leave_line(self, line_lock: Lock) -> None:
         # Other consumers wait for `line_lock`, so neither a cancellation nor the deadline may interrupt its release. If
@@ -127,17 +120,24 @@ class ItemWait(Generic[T]):
     async def _wait_for_room(self) -> T:
         """Wait for an item under a full quota, without a place in line, whose key would take the space of a claim."""
         clock = asyncio.get_running_loop().time
-        warn_at = clock() + QUOTA_WARNING_AFTER_S
+        check_at = clock() + QUOTA_CHECK_S
         while True:
             try:
                 if (result := await self._take_or_watch()) is not None:
+                    self._trouble.note_progress()
                     return result
             except QuotaExceeded as error:
-                if clock() > warn_at:
-                    warn_at = math.inf
-                    LOG.warning("raftkv queue %r: waiting for room to claim an item: %s", self._queue._name, error)
                 async with self._until_deadline():
+                    if clock() > check_at:
+                        check_at = clock() + QUOTA_CHECK_S
+                        await self._report_full_quota(error)
                     await asyncio.sleep(QUOTA_POLL_S)
+
+    async def _report_full_quota(self, error: QuotaExceeded) -> None:
+        # The consumers of a full bounded queue take turns with the room for one claim. That is no lasting trouble.
+        if await self._queue._has_claims():
+            self._trouble.note_progress()
+        self._trouble.add(error, problem="is waiting for room to claim an item")
 
     async def _take_or_watch(self) -> T | None:
         """Try to take the first free item. If there is none, wait until there may be one, and return None."""

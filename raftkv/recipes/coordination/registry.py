@@ -49,7 +49,7 @@ from raftkv.client.for_recipes import (
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
-from raftkv.recipes.support.failures import OutageLog, is_outage
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import overwrite
@@ -374,16 +374,11 @@ class Registration:
 
     async def _stay_registered(self) -> None:
         problem = f"instance {self._instance.id!r} of {self._instance.service!r} cannot re-register yet"
-        outages = OutageLog("raftkv registry", asyncio.get_running_loop().time, problem)
+        trouble = TroubleLog("raftkv registry", problem)
 
         def log(error: Exception) -> None:
             assert isinstance(error, RaftkvError)
-            if is_outage(error):
-                outages.add(error, is_repeat=worker.failures > 0)
-            elif type(self.failure) is not type(error):
-                # A pause of this process can explain the loss of the new lease, but not a rejection.
-                level = logging.WARNING if isinstance(error, LockLost) else logging.ERROR
-                LOG.log(level, "raftkv registry: %s: %s", problem, error)
+            trouble.add(error)
             self.failure = error
 
         # The worker retries even if the cluster rejected the write. It may succeed after `update` has changed the
@@ -394,7 +389,9 @@ class Registration:
                 await acquisition.lost.wait()
                 self._acquisition = None
                 acquisition.abandon()
-                await worker.persist(self._register)
+                with trouble.reporting_outages(self._client):
+                    await worker.persist(self._register)
+                trouble.note_progress()
 
 
 def _check_key_part(parameter: str, value: str) -> str:

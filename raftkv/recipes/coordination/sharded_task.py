@@ -27,7 +27,6 @@ from urllib.parse import quote, unquote
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
 from raftkv.client.for_recipes import body_of, check_ttl, guard_work_by, to_bytes
-from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import copy_user_context
 from raftkv.common.randomness import RANDOM
@@ -42,7 +41,7 @@ from raftkv.recipes.coordination.leader_task import (
 )
 from raftkv.recipes.coordination.shard_assignment import assign
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
-from raftkv.recipes.support.failures import LOG, FailureLog, is_outage
+from raftkv.recipes.support.failures import LOG, FailureLog, TroubleLog
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.worker import TryAgain, Worker
@@ -248,6 +247,7 @@ class _Worker:
         self._title = f"raftkv sharded task {task._name!r}"
         self._tasks = BackgroundTasks(self._title)
         self._failures = FailureLog()
+        self._trouble = TroubleLog(self._title, "cannot take or hand over shards")
         self._items: Mapping[bytes, KeyValue] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._joins = _Joins()
@@ -258,10 +258,10 @@ class _Worker:
         self.claims: dict[str, _Claim] = {}
 
     async def run(self, *, is_background: bool) -> None:
-        log = partial(self._log, subject="its keys")
-        worker = Worker(log, has_caller=not is_background, pauses=Backoff(RETRY_S, RETRY_S))
+        worker = Worker(self._trouble.add, has_caller=not is_background)
         try:
-            await worker.persist(partial(self._follow_keys, worker))
+            with self._trouble.reporting_outages(self._task._client):
+                await worker.persist(partial(self._follow_keys, worker))
         finally:
             self._is_stopping = True
             # GeneratorExit means that the event loop is gone, so nothing can be awaited.
@@ -364,7 +364,8 @@ class _Worker:
                 await (lock.lost.wait() if shard == _MEMBERSHIP else self._own(shard, lock))
         except RaftkvError as error:
             if not (claim.is_stopping or being_cancelled()):
-                self._log(error, f"shard {shard!r}" if shard else "its membership")
+                subject = f"shard {shard!r}" if shard else "its membership"
+                self._trouble.add(error, problem=f"has lost or cannot get {subject}")
                 await asyncio.sleep(RETRY_S)
         finally:
             await leave_before_death(self._task._client, claim.lease_at_stop)
@@ -403,12 +404,6 @@ class _Worker:
             raise TryAgain
 
         await worker.persist(call_work)
-
-    def _log(self, error: Exception, subject: str) -> None:
-        # An outage that has outlasted a call's retries is more than a failover. Convert it to a ConnectionError, so
-        # that `FailureLog` logs it as an error and not as a warning.
-        failure = ConnectionError(str(error)) if is_outage(error) else error
-        self._failures.add(failure, "%s has lost or cannot get %s, and tries again", self._title, subject)
 
 
 def _check_shards(shards: object) -> list[str]:

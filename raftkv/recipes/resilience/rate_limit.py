@@ -24,7 +24,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import logging
 import math
 import secrets
 import threading
@@ -49,13 +48,13 @@ from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named, check_count, quoted, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.timed_wait import Contact, TimedWait, within
 from raftkv.recipes.support.waiting import Deadline
 
-LOG: Final = logging.getLogger("raftkv")
 # Floats represent integers of this size exactly.
 TOKENS_MAX: Final = 10**15
 # A process borrows at most as many tokens at once as the bucket gains in this many seconds. It polls an empty bucket at
@@ -201,7 +200,7 @@ class RateLimit(Named):
         burst: the bucket's capacity. Defaults to `rate`.
         timeout: seconds allowed for an update of the bucket. After a timeout, the cluster counts as unreachable until
             it responds again. Meanwhile, `allow` immediately returns `fail_open`.
-        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
+        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable or full.
         allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
             ConfigError. The stored limit does not change.
 
@@ -265,8 +264,10 @@ class RateLimit(Named):
         self._tasks = BackgroundTasks(f"raftkv rate limit {name!r}")
         # The latest task that has run `_exchange_loop`.
         self._exchange_task: asyncio.Task[None] | None = None
+        # This is also True while the cluster is full, because the bucket cannot be updated then either.
         self._is_unreachable = False
         self._contact = Contact()
+        self._trouble = TroubleLog(f"raftkv rate limit {name!r}", f"{'allows' if fail_open else 'denies'} all calls")
         # This lock protects the fields below, which the wrapper in `raftkv.recipes.blocking` uses from other threads.
         self._lock = threading.Lock()
         # The tokens that this process has borrowed from the bucket and not spent yet.
@@ -300,8 +301,8 @@ class RateLimit(Named):
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
         Raises:
-            DeadlineExceeded: the tokens did not become available within `timeout` seconds. The code is RATE_LIMITED, or
-                NO_ANSWER if the cluster has answered no request meanwhile.
+            DeadlineExceeded: the tokens did not become available within `timeout` seconds. The code is RATE_LIMITED,
+                NO_SPACE if the cluster is full, or NO_ANSWER if the cluster has answered no request meanwhile.
             ConfigError: as in `allow`.
         """
         check_count("cost", cost, self._burst)
@@ -458,12 +459,12 @@ class RateLimit(Named):
                     await asyncio.sleep(CONFLICT_BACKOFF.pause_s(conflicts // 2))
                 conflicts += 1
             except (Unavailable, OutcomeUnknown) as error:
-                if not self._is_unreachable:
-                    LOG.warning("raftkv rate limit %r got no response from the cluster: %s", self._name, error)
+                self._trouble.add(error, is_repeat=self._is_unreachable)
                 self._is_unreachable = True
                 return False
             else:
                 self._is_unreachable = False
+                self._trouble.note_progress()
                 return batch_size > 0
 
     async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int, lease: SharedLease) -> int:

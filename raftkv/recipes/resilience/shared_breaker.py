@@ -18,17 +18,15 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Final
 
 from raftkv.client import AsyncClient, BreakerState, Closed
-from raftkv.common.backoff import Backoff
-from raftkv.recipes.coordination.following import follow
+from raftkv.recipes.coordination.following import follow_in_place
 from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
-from raftkv.recipes.resilience.wrapping import LOG
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.worker import Worker
 
-# The longest wait for the cluster when entering or leaving `share_breaker`. Failed requests to the cluster are also
-# retried after this delay.
+# The longest wait for the cluster when entering or leaving `share_breaker`.
 WAIT_S: Final = 2.0
 # The minimum and the maximum TTL of the lease on the key that marks the breaker as open.
 LEASE_MIN_S: Final = 1.0
@@ -72,6 +70,7 @@ class _BreakerLink:
         self._key = recipe_key_prefix(breaker.name, kind="breaker") + b"open"
         # This ID is the value of the key that marks the breaker as open, so that this object can recognize its own put.
         self._id = secrets.token_hex(8).encode()
+        self._trouble = TroubleLog(f"raftkv breaker {breaker.name!r}", "is not shared for now")
         self._loop = asyncio.get_running_loop()
         # The id of the thread that is currently opening the breaker because another process has opened its own, or 0.
         # `on_change` checks this id to avoid publishing that state change again.
@@ -105,7 +104,7 @@ class _BreakerLink:
             self._opened.clear()
             # A closed client gives up publishing that the breaker has opened.
             with suppress(Closed):
-                await Worker(self._log, has_caller=False, pauses=Backoff(WAIT_S, WAIT_S)).persist(self._put_if_open)
+                await Worker(self._trouble.add, has_caller=False).persist(self._put_if_open)
             if not self._opened.is_set():
                 self.published.set()
 
@@ -118,14 +117,14 @@ class _BreakerLink:
     async def subscribe(self) -> None:
         """Open the local breaker or make it half-open as the shared key changes, until the client is closed."""
         try:
-            with suppress(Closed):
-                await Worker(self._log, has_caller=False, pauses=Backoff(WAIT_S, WAIT_S)).persist(self._follow)
+            with suppress(Closed), self._trouble.reporting_outages(self._client):
+                await Worker(self._trouble.add, has_caller=False).persist(self._follow)
         finally:
             self.first_read_done.set()
 
     async def _follow(self) -> None:
-        async with aclosing(follow(self._client, self._key, prefix=False)) as updates:
-            # `follow` yields the key's current value first, and then each change.
+        async with aclosing(follow_in_place(self._client, self._key, prefix=False)) as updates:
+            # The key's current value comes first, and then each change.
             async for update in updates:
                 # The deletion of the shared key makes the local breaker half-open. Ignore the deletion if the local
                 # breaker has opened and that has not been published yet.
@@ -137,6 +136,3 @@ class _BreakerLink:
                     self._breaker.trip()
                     self._remote_trip_thread_id = 0
                 self.first_read_done.set()
-
-    def _log(self, error: Exception) -> None:
-        LOG.warning("raftkv breaker %r cannot currently be shared: %s", self._breaker.name, error)

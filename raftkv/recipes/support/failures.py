@@ -1,4 +1,4 @@
-"""Logs the failures that no caller receives: exceptions of the user's code, and outages that keep a worker idle.
+"""Logs the failures that no caller receives: exceptions of the user's code, and trouble that keeps a worker idle.
 
 They are logged as errors, which are printed even if logging is not configured. A failure that a failover can explain is
 logged as a warning.
@@ -7,32 +7,24 @@ logged as a warning.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
-from raftkv.client import AsyncClient, Closed, LeaseLost, LockLost, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv.client import AsyncClient, Unavailable
+from raftkv.client.for_recipes import is_closing, known_outage
+from raftkv.recipes.support.trouble import RULES, Severity, Trouble, classify
 
 LOG: Final = logging.getLogger("raftkv")
 REPEAT_AFTER_S: Final = 60.0
-# An `Unavailable` with one of these codes is no outage. The cluster has responded, but what the caller waited for did
-# not happen in time.
-WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
-# `log_outages` checks the cluster at this interval, or after a short pause if a check has failed.
-CHECK_INTERVAL_S: Final = 10.0
-CHECK_AGAIN_S: Final = 1.0
-CHECK_TIMEOUT_S: Final = 5.0
-
-
-def is_outage(error: BaseException) -> bool:
-    """Return whether `error` means that the cluster did not respond, so that a later attempt may succeed."""
-    return isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
-
-
-def _is_failover(error: BaseException) -> bool:
-    return is_outage(error) or isinstance(error, (LockLost, LeaseLost, Closed))
+# Trouble counts as lasting if it still occurs this long after it was first seen.
+LASTING_S: Final = 4.0
+# The interval at which `TroubleLog.reporting_outages` asks the client about its connections.
+CHECK_INTERVAL_S: Final = 5.0
 
 
 class FailureLog:
@@ -51,11 +43,88 @@ class FailureLog:
         """
         kind = (source or text, type(error))
         now = time.monotonic()
-        if _is_failover(error) or now < self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S:
+        is_failover = classify(error) in (Trouble.OUTAGE, Trouble.LOST, Trouble.CLOSED)
+        if is_failover or now < self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S:
             LOG.warning("%s: %r", text % arguments, error)
         else:
             self._logged_at[kind] = now
             LOG.error("%s: %r", text % arguments, error, exc_info=error)
+
+
+@dataclass(slots=True)
+class _Spell:
+    """The first and the latest time at which one kind of trouble was seen since the work last made progress."""
+
+    began_at: float
+    seen_at: float
+
+
+class TroubleLog:
+    """Logs why the recipe with the given `title` cannot work, at the level that `trouble.RULES` gives.
+
+    Each message has the form `TITLE: PROBLEM, because CAUSE: ERROR`. Each kind of trouble is logged once a minute.
+    """
+
+    def __init__(self, title: str, problem: str = "runs nothing for now") -> None:
+        self._title = title
+        self._problem = problem
+        self._spells: dict[Trouble, _Spell] = {}
+        self._logged_at: dict[tuple[object, int], float] = {}
+
+    def add(self, error: BaseException, *, problem: str | None = None, is_repeat: bool = False) -> None:
+        """Note that an attempt has failed with `error`, and log that unless it was logged recently.
+
+        Args:
+            problem: replaces the log's usual problem in this message.
+            is_repeat: the caller knows that its previous attempt has failed too, however long ago that was.
+        """
+        now = time.monotonic()
+        trouble = classify(error)
+        rule = RULES[trouble]
+        spell = self._spells.get(trouble)
+        if spell is None or (now - spell.seen_at > REPEAT_AFTER_S and not is_repeat):
+            spell = self._spells[trouble] = _Spell(now, now)
+        spell.seen_at = now
+        is_lasting = rule.severity is Severity.ERROR_IF_LASTING and now - spell.began_at >= LASTING_S
+        level = logging.ERROR if is_lasting or rule.severity is Severity.ERROR else logging.WARNING
+        is_bug = trouble is Trouble.BUG
+        kind = (type(error) if is_bug else trouble, level)
+        # Trouble that never becomes an error consists of single events, such as the loss of one shard among many.
+        if rule.severity is Severity.WARNING or now >= self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S:
+            self._logged_at[kind] = now
+            text = f"{self._title}: {problem or self._problem}, because {rule.cause}"
+            LOG.log(level, "%s: %r" if is_bug else "%s: %s", text, error, exc_info=error if is_bug else None)
+
+    def note_progress(self) -> None:
+        """Note that the work has succeeded, so that its next failure does not count as lasting trouble."""
+        self._spells.clear()
+
+    @contextlib.contextmanager
+    def reporting_outages(self, client: AsyncClient) -> Iterator[None]:
+        """During the block, also log the outages that `client` knows of. This sends no request, and starts no task.
+
+        A watch and a call without a timeout wait out any outage, so they raise no error that `add` could log.
+        """
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            if not is_closing(client):
+                timer = loop.call_later(CHECK_INTERVAL_S, check)
+                if cause := known_outage(client):
+                    self.add(Unavailable(cause))
+
+        timer = loop.call_later(CHECK_INTERVAL_S, check)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether the cluster was unreachable or full."""
+    return classify(error) in (Trouble.OUTAGE, Trouble.NO_SPACE)
 
 
 class OutageLog:
@@ -89,18 +158,3 @@ class OutageLog:
             self._reported_at = now
             LOG.error("%s: %s", self._text, error)
         self._failed_at = now
-
-
-async def log_outages(client: AsyncClient, title: str, key: bytes) -> None:
-    """Keep reading `key` until cancelled, and log when the cluster does not answer the worker with this `title`."""
-    outages = OutageLog(title, asyncio.get_running_loop().time)
-    while True:
-        pause_s = CHECK_INTERVAL_S
-        try:
-            await client.get(key, serializable=False, timeout=CHECK_TIMEOUT_S)
-        except RaftkvError as error:
-            # Any other error also reaches the worker itself if it keeps the worker from working.
-            if is_outage(error):
-                outages.add(error)
-                pause_s = CHECK_AGAIN_S
-        await asyncio.sleep(pause_s)

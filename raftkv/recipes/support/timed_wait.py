@@ -14,8 +14,8 @@ from typing import Final
 
 from raftkv.client import AsyncClient, DeadlineExceeded, RaftkvError, Text
 from raftkv.client.for_recipes import clock, known_outage
-from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.shared_leases import in_background
+from raftkv.recipes.support.trouble import Trouble, classify
 from raftkv.recipes.support.waiting import Deadline
 
 # A request counts as unanswered after this long. A shorter timeout can interrupt a request to a healthy cluster.
@@ -29,10 +29,12 @@ class Contact:
 
     Attributes:
         answered_at: the `clock.now()` time of the latest answer.
+        no_space: the latest answer, if it has said that the cluster is full.
     """
 
     def __init__(self) -> None:
         self.answered_at = -math.inf
+        self.no_space: RaftkvError | None = None
         self._silent_from = math.inf
 
     @property
@@ -47,6 +49,7 @@ class Contact:
     def note_answer(self) -> None:
         """Note that the cluster has answered."""
         self.answered_at = clock.now()
+        self.no_space = None
         self._silent_from = math.inf
 
     @contextlib.contextmanager
@@ -56,10 +59,11 @@ class Contact:
         try:
             yield
         except RaftkvError as error:
-            if is_outage(error):
+            if (trouble := classify(error)) is Trouble.OUTAGE:
                 self._silent_from = -math.inf
             else:
                 self.note_answer()
+                self.no_space = error if trouble is Trouble.NO_SPACE else None
             raise
         self.note_answer()
 
@@ -99,9 +103,11 @@ class TimedWait:
         self.deadline: Final = deadline
 
     def error(self) -> DeadlineExceeded:
-        """Return the error for a timeout now. It names the outage if there is a sign of one."""
+        """Return the error for a timeout now. It names an outage or a full cluster if there is a sign of one."""
         cause = known_outage(self._client)
         if not (cause or self.contact.is_silent):
+            if no_space := self.contact.no_space:
+                return self._error_class(f"{self._text}, because the cluster is full: {no_space}", code=no_space.code)
             return self.plain_error()
         has_no_answer = self.contact.is_silent and self.contact.answered_at < self._began_at
         text = f"the wait for {self._subject} did not succeed{within(self.deadline.timeout_s)}"

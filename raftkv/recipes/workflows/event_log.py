@@ -44,9 +44,8 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline, guards_of
-from raftkv.common.backoff import Backoff
-from raftkv.recipes.coordination.following import RETRY_DELAY_S
 from raftkv.recipes.support.codec import Codec, encode, for_lists
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets, pause_after_conflict
@@ -400,15 +399,23 @@ class EventLog(Named):
 
     async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[Page]:
         _check_version("after", after)
+        trouble = TroubleLog(f"raftkv event log {self._name!r}", "a subscriber gets no events for now")
+        with trouble.reporting_outages(self._client):
+            async with contextlib.aclosing(self._follow_pages(after, after_time, trouble)) as pages:
+                async for page in pages:
+                    yield page
+
+    async def _follow_pages(self, after: int, after_time: float | None, trouble: TroubleLog) -> AsyncGenerator[Page]:
         revision = 0
         anchor = _Anchor()
-        worker = Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S))
+        worker = Worker(trouble.add, has_caller=True)
         while True:
             try:
                 head_result = await self._client.range(self._head_key, serializable=False)
                 if not revision:
                     anchor.batch = await self._batch_at(after, after_time)
                 revision = head_result.revision
+                worker.note_progress()
                 await self._check_anchor(anchor, after)
                 async with contextlib.aclosing(self._pages_between(after, await self.version(), anchor)) as pages:
                     async for page in pages:

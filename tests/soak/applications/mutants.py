@@ -27,6 +27,7 @@ from raftkv.recipes import LeaderTask, Semaphore
 from raftkv.recipes.coordination import following, leader_task, queue, queue_line, registry
 from raftkv.recipes.coordination.scheduled_task import Shift
 from raftkv.recipes.support import ownership, shared_leases
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.ownership import Ownership
 from raftkv.recipes.workflows.saga import saga
 from tests.soak.nested_keys import named_lease_at_any_depth
@@ -200,14 +201,19 @@ def a_former_owner_of_a_saga_still_writes(patch: pytest.MonkeyPatch) -> None:
 # Truthful logs
 
 
+class SilentTroubleLog(TroubleLog):
+    def add(self, error: BaseException, **_: Any) -> None:
+        pass
+
+
 def a_saga_worker_logs_no_outage(patch: pytest.MonkeyPatch) -> None:
     """A saga worker does not log that it cannot reach the cluster."""
-    patch.setattr(saga, "log_outages", lambda *_: asyncio.Event().wait())
+    patch.setattr(saga, "TroubleLog", SilentTroubleLog)
 
 
 def a_lost_registration_logs_no_error(patch: pytest.MonkeyPatch) -> None:
     """The registry does not log that it cannot register an instance again."""
-    patch.setattr(registry, "OutageLog", lambda *_: SimpleNamespace(add=lambda error, **_: None))
+    patch.setattr(registry, "TroubleLog", SilentTroubleLog)
 
 
 def an_orderly_exit_is_logged_as_a_loss(patch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,6 @@ import pytest
 from raftkv.client import Closed, Delete, Put, RangeResult, Unavailable
 from raftkv.client.txn import Branches
 from raftkv.recipes import FollowedKeys, follow
-from raftkv.recipes.coordination import following
 from tests.support.waiting import eventually
 from tests.unit.recipes.store import CountingClient, Store
 
@@ -113,9 +112,8 @@ class Failing(CountingClient):
         return await super().range(key, end, **more)
 
 
-async def test_only_the_first_read_may_fail(store: Store, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_first_read_may_fail(store: Store, make: Make) -> None:
     """An outage at the first read is raised. A later read is retried, and ends the iteration if the client closes."""
-    monkeypatch.setattr(following, "RETRY_DELAY_S", 0.001)
     with pytest.raises(Unavailable):
         await anext(follow(Failing(store, Unavailable("x")), "c/"))
     client = Failing(store)

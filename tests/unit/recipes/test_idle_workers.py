@@ -177,7 +177,7 @@ async def test_a_saga_worker_logs_an_outage_once_a_minute_and_works_on_afterward
 
     errors = logged(caplog, "ERROR")
     assert len(errors) == 2
-    assert "raftkv saga 'orders': cannot reach the cluster, and runs nothing meanwhile" in errors[0]
+    assert "raftkv saga 'orders': runs nothing for now, because it cannot reach the cluster" in errors[0]
 
     store.member.start()
     await asyncio.sleep(15)
@@ -196,7 +196,7 @@ async def test_a_get_that_waits_out_an_outage_logs_it_once_a_minute(make, store,
 
     errors = logged(caplog, "ERROR")
     assert len(errors) == 2
-    assert "raftkv queue 'mails': cannot reach the cluster" in errors[0]
+    assert "raftkv queue 'mails': takes no items for now, because it cannot reach the cluster" in errors[0]
 
     store.member.start()
     await Queue(make(), "mails").put("ada")
@@ -217,14 +217,15 @@ async def test_a_registration_logs_an_outage_once_a_minute_and_returns_afterward
         assert registration.registered.is_set()
 
 
-async def test_a_registration_logs_one_error_if_another_process_has_taken_its_id(make, store, caplog):
+async def test_a_registration_logs_once_a_minute_if_another_process_has_taken_its_id(make, store, caplog):
     async with Registry(make()).register("billing", "here", id="1"):
         await make().put("services/.registry/billing/1", "another process")
         await lose_all_leases(store)
         await asyncio.sleep(100)
 
-    [error] = logged(caplog, "ERROR")
-    assert "is already registered elsewhere" in error
+    errors = logged(caplog, "ERROR")
+    assert len(errors) == 2
+    assert "is already registered elsewhere" in errors[0]
 
 
 async def test_settings_that_were_never_read_log_an_outage_once_a_minute(make, store, caplog):

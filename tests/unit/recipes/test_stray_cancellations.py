@@ -46,7 +46,7 @@ async def test_write_behind_retries_a_write_that_awaited_something_cancelled(vir
         await cache.put("ada", "admin")
         await asyncio.sleep(10)
         assert database == {"ada": "admin"}
-    assert "1 writes are still pending" in caplog.text
+    assert "buffered writes are still pending" in caplog.text
 
 
 async def test_cache_reports_the_timeout_of_a_loader_that_has_handled_a_cancellation(virtual):

@@ -52,15 +52,14 @@ from raftkv.client.for_recipes import (
     notice_shutdown,
     outside_blocks,
 )
-from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import cancellation_count
 from raftkv.common.prefixes import prefix_end
 from raftkv.common.randomness import RANDOM
-from raftkv.recipes.coordination.following import follow
+from raftkv.recipes.coordination.following import follow_in_place
 from raftkv.recipes.support.background import BackgroundTasks
-from raftkv.recipes.support.failures import FailureLog, log_outages
+from raftkv.recipes.support.failures import FailureLog, TroubleLog
 from raftkv.recipes.support.names import Named, check_count, id_as_text
-from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, Ownership, try_to_own
+from raftkv.recipes.support.ownership import NotOwned, Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.timed_wait import TimedWait, within
@@ -94,8 +93,9 @@ class Backlog:
     worker that runs a saga is its *owner*. The backlog holds the open sagas without an owner.
     """
 
-    def __init__(self, client: AsyncClient, keys: SagaKeys) -> None:
+    def __init__(self, client: AsyncClient, keys: SagaKeys, trouble: TroubleLog) -> None:
         self._client = client
+        self._trouble = trouble
         # The key `open_prefix + id` exists while a saga is open, and the key `owners_prefix + id` exists while it has
         # an owner. Both keys begin with `work_prefix`.
         self._keys = keys
@@ -110,8 +110,8 @@ class Backlog:
 
     async def keep_up_to_date(self) -> None:
         """Keep the backlog up to date, until the client is closed."""
-        with contextlib.suppress(Closed):
-            await Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S)).persist(self._follow)
+        with contextlib.suppress(Closed), self._trouble.reporting_outages(self._client):
+            await Worker(self._trouble.add, has_caller=True).persist(self._follow)
 
     async def _follow(self) -> None:
         try:
@@ -237,6 +237,7 @@ class Saga(Named):
         # These leases delete finished sagas after `keep`.
         self._retention_leases = RetentionLeases(client, keep)
         self._failures = FailureLog()
+        self._trouble = TroubleLog(self._title)
         # The background tasks that release unfinished sagas, so that other workers can resume them.
         self._releases: set[asyncio.Task[None]] = set()
         # The background tasks that store the results of steps whose worker was cancelled.
@@ -312,7 +313,10 @@ class Saga(Named):
         key = self._state_key(id)
         text = f"saga {id!r} did not finish{within(timeout)}"
         wait = TimedWait(self._client, Deadline(timeout), subject=f"saga {id!r}", text=text, code="DEADLINE_EXCEEDED")
-        async with wait.limit(check_key=key), contextlib.aclosing(follow(self._client, key, prefix=False)) as changes:
+        async with (
+            wait.limit(check_key=key),
+            contextlib.aclosing(follow_in_place(self._client, key, prefix=False)) as changes,
+        ):
             wait.contact.note_request()
             # `follow` reports the key's current value, and then each change.
             async for update in changes:
@@ -487,15 +491,13 @@ class Saga(Named):
         check_count("concurrency", concurrency, CONCURRENCY_MAX)
         self._check_steps()
         # The backlog tracks the open sagas that have no owner.
-        backlog = Backlog(self._client, self._keys)
+        backlog = Backlog(self._client, self._keys, self._trouble)
         runs = BackgroundTasks(self._title)
         # This future ends `work` when the task of a saga finds the client closed, or fails with an unexpected error.
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         tasks = [
             asyncio.create_task(self._dispatch(backlog, asyncio.Semaphore(concurrency), runs, ended, call_step)),
             asyncio.create_task(backlog.keep_up_to_date()),
-            # The backlog's watch waits out any outage, and an idle worker sends no other request.
-            asyncio.create_task(log_outages(self._client, self._title, self._keys.work_prefix)),
         ]
 
         async def stop_all(*, spare_cleanup: bool = False) -> None:
@@ -577,11 +579,13 @@ class Saga(Named):
             LOG.warning("leaving saga %r to other workers: %s", id, error)
             backlog.ignore(id)
         except RaftkvError as error:
-            LOG.warning("saga %r was interrupted and will be resumed: %s", id, error)
+            self._trouble.add(error, problem=f"{id.decode(errors='backslashreplace')!r} will be resumed later")
             # The task keeps its concurrency slot during this pause, so that an outage slows the worker down.
             await asyncio.sleep(ERROR_PAUSE_S)
             # Make the saga available in the backlog again.
             backlog.refresh(id)
+        else:
+            self._trouble.note_progress()
 
 
 async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
