@@ -22,7 +22,6 @@ import contextlib
 import logging
 import math
 import sys
-import warnings
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -37,6 +36,7 @@ from raftkv.client import (
     Duration,
     Event,
     InvalidRequest,
+    PermissionDenied,
     QuotaExceeded,
     RaftkvError,
     Text,
@@ -75,7 +75,7 @@ RETRY_DELAY_S: Final = 1.0
 # When the client is closed, the buffered writes get this much time to reach the source.
 CLOSE_TIMEOUT_S: Final = 30.0
 # InvalidRequest normally means that a write can never succeed. But after these subclasses of it, a retry may succeed.
-TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)
+TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated, PermissionDenied)
 
 
 class WriteBehind(Generic[V]):
@@ -99,14 +99,18 @@ class WriteBehind(Generic[V]):
         self._write = write
         self._delay_s = delay_s
         self._tasks = tasks
+        self._title = title
         self._client = client
         # This mutex prevents two writes of the same key from being reordered.
         self._flush_mutex = asyncio.Lock()
         self._delayed_flush_task: asyncio.Task[None] | None = None
         self._trouble = TroubleLog(title, "buffered writes are still pending")
-        # True once lost writes need no further warning: either a warning was issued, or `close` reports the loss
-        # itself.
-        self.is_reported = False
+        # True once the cache's `close` has begun, which then reports any loss itself.
+        self.is_closing = False
+        # True if a write was buffered after the last report of a loss.
+        self._has_unreported_writes = False
+        # The buffered keys that the user was not permitted to write at their last attempt.
+        self._denied_keys: set[str] = set()
         # A permanently rejected write is dropped. `flush` raises its error later.
         self._dropped_write_error: InvalidRequest | None = None
 
@@ -128,6 +132,7 @@ class WriteBehind(Generic[V]):
             if error is not None and not self.pending.has_capacity(entry.size):
                 raise error
         self.pending.add(key, entry)
+        self._has_unreported_writes = True
         if self._delayed_flush_task is None or self._delayed_flush_task.done():
             self._delayed_flush_task = self._tasks.start(self._write_later())
             keep_open_during(self._client, self._delayed_flush_task)
@@ -138,10 +143,12 @@ class WriteBehind(Generic[V]):
     def _on_flusher_done(self, remove_callback: Callable[[], object]) -> None:
         remove_callback()
         task = self._delayed_flush_task
-        # `close` sets `is_reported` before it cancels the task. Any other cancellation means that the event loop is
-        # ending.
-        if task is not None and task.cancelled() and not self.is_reported:
-            self._warn_of_loss("neither the cache nor its client was closed")
+        # `add` may have started the next task already.
+        if self.is_closing or task is None or not task.done():
+            return
+        # Only the cache's `close` and the end of the event loop cancel the task.
+        reason = "neither the cache nor its client was closed" if task.cancelled() else "the client is closed"
+        self.report_loss(f"are lost, because {reason}")
 
     async def _flush_before_close(self) -> None:
         error: Exception | None
@@ -154,15 +161,16 @@ class WriteBehind(Generic[V]):
         except asyncio.CancelledError:
             # The client finishes a cancelled close in the background, which must include this flush.
             self._client.before_close(partial(self._flush_before_close))
+            # The program may end before that, so the report cannot wait for the outcome.
+            self.report_loss("may be lost, because the client's `close` was cancelled")
             raise
-        self._warn_of_loss(repr(error))
+        self.report_loss(f"are lost: {error!r}")
 
-    def _warn_of_loss(self, reason: str) -> None:
-        # Issue a warning instead of a log record, because the program may have no log handler, or may already have shut
-        # logging down.
-        if count := len(self.pending.by_key):
-            self.is_reported = True
-            warnings.warn(f"raftkv cache: {count} buffered writes are lost: {reason}", RuntimeWarning, stacklevel=1)
+    def report_loss(self, verdict: str) -> None:
+        """Log an error about the writes that are still buffered, unless they were reported already."""
+        if self._has_unreported_writes and (count := len(self.pending.by_key)):
+            self._has_unreported_writes = False
+            LOG.error("%s: %d buffered writes %s", self._title, count, verdict)
 
     async def flush(self) -> None:
         """Apply all buffered writes. If a write fails, raise its error."""
@@ -179,9 +187,11 @@ class WriteBehind(Generic[V]):
         async def write() -> None:
             if (error := await self._write_all()) is None:
                 return
-            self._trouble.add(error, is_repeat=worker.failures > 0)
             # The source may raise any exception, and only a closed client ends the retries.
-            raise error if isinstance(error, Closed) else TryAgain
+            if isinstance(error, Closed):
+                raise error
+            self._trouble.add(error, is_repeat=worker.failures > 0)
+            raise TryAgain
 
         with contextlib.suppress(Closed):
             while self.pending.by_key:
@@ -200,8 +210,9 @@ class WriteBehind(Generic[V]):
 
     async def _run_writers(self) -> Exception | None:
         async with self._flush_mutex:
-            # The list is reversed because the writers pop keys from its end.
-            keys = list(reversed(self.pending.by_key))
+            # The writers pop keys from the end of this list. The denied keys come last, because the user may never get
+            # their permission, and they must not delay the other keys.
+            keys = sorted(reversed(self.pending.by_key), key=lambda key: key not in self._denied_keys)
             errors = await asyncio.gather(
                 *(self._write_keys(keys) for _ in range(min(CONCURRENT_WRITES_MAX, len(keys))))
             )
@@ -210,8 +221,10 @@ class WriteBehind(Generic[V]):
     async def _write_keys(self, keys: list[str]) -> Exception | None:
         """Take keys from `keys`, which all concurrent writers share, and write their buffered values.
 
-        Stop at the first retryable error and return it, to avoid flooding a failing source.
+        Stop at the first retryable error and return it, to avoid flooding a failing source. The first denial of a key
+        is returned only at the end, because it says nothing about the other keys.
         """
+        denial = None
         while keys:
             key = keys.pop()
             entry = self.pending.by_key[key]
@@ -222,13 +235,18 @@ class WriteBehind(Generic[V]):
                 if not isinstance(error, InvalidRequest) or isinstance(error, TRANSIENT_REJECTIONS):
                     # A key that always fails must not block the other keys.
                     self.pending.by_key.move_to_end(key)
-                    return error
-                LOG.error("raftkv cache: dropping the write of %r: %s", key, error)
+                    if not isinstance(error, PermissionDenied) or key in self._denied_keys:
+                        return error
+                    self._denied_keys.add(key)
+                    denial = error
+                    continue
+                LOG.error("%s: the buffered write of %r is lost: %s", self._title, key, error)
                 self._dropped_write_error = error
+            self._denied_keys.discard(key)
             # Keep the key in the buffer if a newer write has replaced the entry meanwhile.
             if self.pending.by_key[key] is entry:
                 self.pending.remove(key)
-        return None
+        return denial
 
     async def _write_in_background(self, key: str, value: V | None) -> None:
         """Write one value to the source, and raise CancelledError only if the current task is being cancelled.
@@ -271,9 +289,9 @@ class CacheOptions(TypedDict, total=False):
         load_timeout: seconds allowed for each load, 30 by default. After that, the reads that wait for the load raise
             `TimeIsUp`, and the next read starts a new load.
         write_behind: if set, writes are buffered and reach the source after this many seconds. Failed writes are
-            retried unless the cluster rejects them permanently; a full quota or a failed login only delays them.
-            Closing the cache or its client flushes the buffer, as does a normal exit with a blocking client. Lost
-            writes cause a `RuntimeWarning`. By default, each write waits for the source.
+            retried unless the cluster rejects them permanently; a full quota, a failed login or a missing permission
+            only delays them. Closing the cache or its client flushes the buffer, as does a normal exit with a blocking
+            client. Every loss is logged as an error. By default, each write waits for the source.
     """
 
     ttl: Duration
@@ -630,15 +648,19 @@ class BaseCache(abc.ABC, Generic[V]):
         If a write fails, raise its error. Calling `close` again retries that write.
         """
         self._closed = True
-        if self._write_behind is not None:
-            self._write_behind.is_reported = True
+        if (buffer := self._write_behind) is None:
+            await self._tasks.stop()
+            return
+        buffer.is_closing = True
         try:
             # Flush even if the caller's `deadline` block has run out of time.
             with no_deadline():
                 await self.flush()
         except asyncio.CancelledError:
-            if count := len(self._pending_writes.by_key):
-                LOG.error("raftkv cache: %d buffered writes may be lost, because `close` was cancelled", count)
+            buffer.report_loss("may be lost, because `close` was cancelled")
+            raise
+        except Exception as error:
+            buffer.report_loss(f"are lost unless `close` is called again: {error!r}")
             raise
         finally:
             await self._tasks.stop()
@@ -647,10 +669,9 @@ class BaseCache(abc.ABC, Generic[V]):
         """Close the cache in the background."""
 
         async def close() -> None:
-            try:
+            # `close` has logged the loss that its error stands for.
+            with contextlib.suppress(Exception):
                 await self.close()
-            except Exception as error:  # noqa: BLE001 - it is logged
-                LOG.error("raftkv cache: %d buffered writes are lost: %r", len(self._pending_writes.by_key), error)
 
         if not self._closed:
             self._client.delay_close(in_background(close()), CLOSE_TIMEOUT_S)

@@ -77,7 +77,7 @@ RULES: Final = {
     Trouble.NO_SPACE: Rule(Ends.NEVER, Severity.ERROR, "the cluster is full"),
     Trouble.QUOTA: Rule(Ends.WITH_CALLER, Severity.ERROR_IF_LASTING, "a quota is full"),
     Trouble.DENIED: Rule(Ends.WITH_CALLER, Severity.ERROR, "the cluster denies access"),
-    Trouble.LOST: Rule(Ends.WITH_CALLER, Severity.WARNING, "it has lost a lock or a lease"),
+    Trouble.LOST: Rule(Ends.WITH_CALLER, Severity.WARNING, "a lock or a lease has ended"),
     Trouble.REFUSED: Rule(Ends.WITH_CALLER, Severity.ERROR, "a request was rejected"),
     Trouble.CLOSED: Rule(Ends.ALWAYS, Severity.WARNING, "the client is closed"),
     Trouble.BUG: Rule(Ends.ALWAYS, Severity.ERROR, "of an exception"),

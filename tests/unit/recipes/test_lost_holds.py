@@ -299,4 +299,6 @@ async def test_a_cache_reports_the_writes_of_a_cancelled_close(make, caplog):
     await cache.put("key", "value")
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(cache.close(), 1)
-    assert errors(caplog) == ["raftkv cache: 1 buffered writes may be lost, because `close` was cancelled"]
+    assert errors(caplog) == [
+        "raftkv cache 'cache/.cache/': 1 buffered writes may be lost, because `close` was cancelled"
+    ]

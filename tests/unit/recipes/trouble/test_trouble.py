@@ -24,6 +24,7 @@ import pytest
 
 import raftkv.recipes
 from raftkv import Alarm, RaftkvError
+from tests.unit.recipes.trouble.node import start_node_with_users
 from tests.unit.recipes.trouble.programs import PROGRAMS, STEP_S
 
 RECORD = Path(__file__).with_name("record.txt")
@@ -90,19 +91,6 @@ class Scene:
 
 LASTING = ["outage", "full cluster", "full quota", "revoked permission"]
 TROUBLES = [*LASTING, *(f"{each} at the start" for each in LASTING), "lost lease", "close", "cancellation of all tasks"]
-
-
-async def start_node_with_users(virtual):
-    virtual.network.delay_s = 0.001
-    # The ticks of a node would take most of the test's time, and a single node needs few.
-    await virtual.start(tick_ms=400, heartbeat_ms=400, election_ms=2000)
-    async with virtual.client() as client:
-        await client.auth.add_role("app")
-        await client.auth.grant_permission("app", "readwrite", "app/", prefix=True)
-        for user in ("root", "app"):
-            await client.auth.add_user(user, "secret")
-            await client.auth.grant_role(user, user)
-        await client.auth.enable()
 
 
 async def keep_feeding(feed, operator):
