@@ -301,8 +301,6 @@ class BlockingBaseLock(Block):
     def __init__(self, twin: BaseLock[Any], call: LoopThread) -> None:
         self._wrapped = twin
         self._loop_thread = call
-        # Recipes may replace this hook. It runs in the loop thread, and can abort an acquisition by raising an error.
-        self._before_acquire: Callable[[], object] = lambda: None
         self.lost: threading.Event = ctrl_c.Event()
         """Set when the lock is lost; each acquisition has its own event."""
 
@@ -376,7 +374,6 @@ class BlockingBaseLock(Block):
                 self._wrapped._abandon_block()
 
         async def acquire_and_track_loss() -> Acquisition:
-            self._before_acquire()
             lock._refuse_if_excluded(caller)
             await acquire()
             acquisition: Acquisition = lock._current_acquisition()

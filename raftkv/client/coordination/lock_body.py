@@ -23,11 +23,13 @@ class LockBody(Interruption):
 
     Attributes:
         description: the name of the body in the error that is logged if the body keeps running.
+        advice: the last sentences of that error.
     """
 
     def __init__(self, description: str) -> None:
         super().__init__()
         self.description = description
+        self.advice = CAUSES_IN_LIVE_TASK
         self._report_timer: asyncio.TimerHandle | None = None
 
     def on_lost(self, reason: str, ttl_s: float) -> None:
@@ -44,5 +46,5 @@ class LockBody(Interruption):
 
     def _report(self, reason: str) -> None:
         """Log an error that the body keeps running without its lock."""
-        causes = CAUSE_IN_ENDED_TASK if self.task.done() else CAUSES_IN_LIVE_TASK
+        causes = CAUSE_IN_ENDED_TASK if self.task.done() else self.advice
         LOG.error("%s goes on without its lock, which is lost (%s). %s", self.description, reason, causes)

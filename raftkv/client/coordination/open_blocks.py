@@ -108,7 +108,7 @@ class OpenBlock:
         runner = Caller.current().runner
         self._runner: Final = weakref.ref(runner)
         self._is_in_thread: Final = isinstance(runner, threading.Thread)
-        self._thread: Final = None if thread is None else weakref.ref(thread)
+        self.thread = None if thread is None else weakref.ref(thread)
         self._place: Final = place
         self._guards_writes: Final = guards_writes
         self._mark: Token[None] | None = None
@@ -230,8 +230,8 @@ def waits_for_itself(thread: threading.Thread, place: Place) -> bool:
         for block, acquisition, _ in _entries.get()
         if (held := block._place) is not None
         and held.prefix == place.prefix
-        and block._thread is not None
-        and block._thread() is thread
+        and block.thread is not None
+        and block.thread() is thread
         and acquisition.is_held
         and not set(held.addresses).isdisjoint(place.addresses)
     }

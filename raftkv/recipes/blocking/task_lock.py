@@ -7,8 +7,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.client import BlockingLock, LockState, NotLeading
-from raftkv.client.for_recipes import LostEvent, as_coroutine
+from raftkv.client import BlockingLock, Lock, LockState, NotLeading
+from raftkv.client.for_recipes import LoopThread, LostEvent, as_coroutine
 
 LOG: Final = logging.getLogger("raftkv")
 STOPPED_REASON: Final = "this task was stopped"
@@ -31,16 +31,16 @@ class TaskLock(BlockingLock):
     A stop does not release the real lock, so `guard` stays valid.
     """
 
-    def __init__(self, real: BlockingLock, is_stopping: Callable[[], bool]) -> None:
-        super().__init__(real._lock, real._loop_thread)
+    def __init__(self, real: Lock, loop_thread: LoopThread, is_stopping: Callable[[], bool]) -> None:
+        super().__init__(real, loop_thread)
         # True once `check` has raised only because the task is stopping, while the real lock was still held.
         self.has_aborted = False
         self._is_stopping = is_stopping
         # The message of `check` if the user's function must end although its task goes on.
         self._why_ended = STOPPED_REASON
-        self._notice = _Notice(lambda: is_stopping() or real.lost.is_set(), real.remaining)
+        self._notice = _Notice(lambda: is_stopping() or real.state is LockState.LOST, real.remaining)
         self.lost = self._notice
-        self._over: asyncio.Future[None] = real._loop_thread.loop.create_future()
+        self._over: asyncio.Future[None] = loop_thread.loop.create_future()
 
     @property
     def was_notified(self) -> bool:
@@ -49,11 +49,6 @@ class TaskLock(BlockingLock):
         A function that returns without having seen this counts as having run to completion.
         """
         return self._notice.was_seen
-
-    @property
-    def is_really_held(self) -> bool:
-        """Whether the real lock is held. Unlike `held`, this stays True while the task is stopping."""
-        return super().held
 
     @property
     def state(self) -> LockState:
@@ -81,17 +76,16 @@ class TaskLock(BlockingLock):
             except Exception:
                 LOG.exception("raftkv leader task: the callback %r failed", callback)
 
-        self._loop_thread.run(as_coroutine(lambda: tell() if self._over.done() else self.when_over(tell)))
+        def register() -> None:
+            if self._over.done():
+                tell()
+            else:
+                self._over.add_done_callback(lambda _: tell())
 
-    def when_over(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once `end` has been called. Call this method only in the client's event-loop thread.
-
-        Unlike `when_lost`, this does not count as notifying the user's function, so it does not affect `was_notified`.
-        """
-        self._over.add_done_callback(lambda _: callback())
+        self._loop_thread.run(as_coroutine(register))
 
     def end(self, reason: str = STOPPED_REASON) -> None:
-        """Set `lost`, and run the `when_lost` and `when_over` callbacks. Call this only in the event-loop thread.
+        """Set `lost`, and run the `when_lost` callbacks. Call this only in the event-loop thread.
 
         `check` raises an error with this `reason` from now on, unless the real lock is lost or the task is stopping.
         """

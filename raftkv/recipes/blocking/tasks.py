@@ -1,4 +1,7 @@
-"""The blocking `LeaderTask` and `ScheduledTask`, which run the user's function in a thread."""
+"""The blocking `LeaderTask` and `ScheduledTask`.
+
+Their asyncio twins run in the client's event-loop thread, and call the user's function through a `Bridge`.
+"""
 
 from __future__ import annotations
 
@@ -6,69 +9,117 @@ import asyncio
 import contextlib
 import logging
 import threading
-import time
 import warnings
-from collections.abc import Callable, Iterator
-from contextvars import Context, copy_context
+from collections.abc import Awaitable, Callable
+from contextvars import copy_context
 from datetime import tzinfo
 from functools import partial
-from typing import Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
-from raftkv.client import (
-    BlockingLeadership,
-    Client,
-    Closed,
-    ConfigError,
-    Duration,
-    LockLost,
-    NotLeading,
-    RaftkvError,
-    Text,
-)
-from raftkv.client.for_recipes import Wrapper, as_coroutine, check_ttl, guard_work_by
+from raftkv.client import BlockingLeadership, Client, Closed, ConfigError, Duration, Leadership, RaftkvError, Text
+from raftkv.client.for_recipes import LoopThread, Wrapper, body_of, guard_work_by
 from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import ctrl_c, sigterm
-from raftkv.recipes.blocking.task_lock import STOPPED_REASON, TaskLock
+from raftkv.recipes.blocking.bridge import Bridge, Call
+from raftkv.recipes.blocking.task_lock import TaskLock
 from raftkv.recipes.coordination import leader_task, scheduled_task
-from raftkv.recipes.coordination.job_recorder import Recorder, make_room
-from raftkv.recipes.coordination.job_records import JobKeys
-from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S, Retention
-from raftkv.recipes.coordination.leader_task import Returned
+from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S
+from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
 T = TypeVar("T")
-R = TypeVar("R")
 LOG: Final = logging.getLogger("raftkv")
-RUNS_ON_LOG_FORMAT: Final = (
-    "%s goes on without its leadership, which was lost %g s ago. This process cannot campaign again until the work "
-    "ends, so let the work test `held`, `check()` or `lost`"
+PAUSE_S: Final = 0.5
+ADVICE_AFTER_LOSS: Final = (
+    "This process cannot campaign again until the work ends, so let the work test `held`, `check()` or `lost`."
 )
 
 
 class _TaskLeadership(TaskLock, BlockingLeadership):
-    """A leadership that appears lost once its task is stopping. It logs a function that keeps running after a loss."""
+    """A leadership that appears lost once its task is stopping."""
 
-    # The name for the user's function in the log, or "" while no such function is running.
-    _work_title = ""
 
-    def on_lost(self, ttl_s: float) -> None:
-        """Notify the user's function of the loss, and log an error if it is still running after `ttl_s` seconds."""
-        self.end()
-        asyncio.get_running_loop().call_later(ttl_s, self._report_running_work, ttl_s)
+class _Runner:
+    """Runs the asyncio `task` for a blocking one, in the calling thread or in a background thread.
 
-    def _report_running_work(self, ttl_s: float) -> None:
-        if title := self._work_title:
-            LOG.error(RUNS_ON_LOG_FORMAT, title, ttl_s)
+    Attributes:
+        hold: the leadership as the latest call of the user's function sees it, or None before the first call.
+    """
 
-    @contextlib.contextmanager
-    def running(self, work_title: str) -> Iterator[None]:
-        """Note that the user's function, which the log calls `work_title`, runs during the block."""
-        self._work_title = work_title
+    def __init__(self, task: leader_task.LeaderTask[Any], loop_thread: LoopThread, pause_s: float | None) -> None:
+        task._pause_s = pause_s
+        self._task = task
+        self._loop_thread = loop_thread
+        self.bridge = Bridge(loop_thread)
+        self.hold: _TaskLeadership | None = None
+        self._thread: threading.Thread | None = None
+
+    def is_stopping(self) -> bool:
+        return self._task._is_stopping or sigterm.received()
+
+    def stop(self, withdraw: Callable[[], object]) -> None:
+        """Mark the task as stopping, and leave the rest to `withdraw` in the loop thread, as a signal handler must."""
+        self._task._is_stopping = True
+        self._loop_thread.schedule_release(withdraw)
+
+    def run(self) -> Any:
+        self._task._user_context = copy_user_context()
+        self._task._election.campaign(b"")._warn_if_nested(threading.current_thread())
+        sigterm.install(self)
         try:
-            yield
+            return self._run(self._task._campaign_until_done)
         finally:
-            self._work_title = ""
+            sigterm.uninstall(self)
+
+    def start(self, name: Text) -> None:
+        if self._thread is not None:
+            raise ConfigError("task", f"{name!r} has already been started")
+        self._task._user_context = copy_user_context()
+        thread = threading.Thread(target=self._run_in_background, args=(name,), name="raftkv-leader-task", daemon=True)
+        sigterm.install(self)
+        thread.start()
+        self._thread = thread
+
+    def stop_and_wait(self, stop: Callable[[], None]) -> None:
+        assert self._thread is not None
+        try:
+            stop()
+            ctrl_c.join(self._thread)
+        finally:
+            sigterm.uninstall(self)
+
+    def _run_in_background(self, name: Text) -> None:
+        try:
+            with contextlib.suppress(Closed):
+                self._run(self._task._campaign_despite_errors)
+        except SystemExit:
+            # Log the exit, because SystemExit would otherwise end this thread silently.
+            LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", name)
+
+    def _run(self, campaign: Callable[[], Awaitable[T]]) -> T | None:
+        self.bridge = Bridge(self._loop_thread)
+        # `stop` cannot miss the new bridge, because it sets its flag before it looks for one.
+        return None if self._task._is_stopping else self.bridge.run(partial(self._task._run, campaign))
+
+    def new_hold(self, title: str) -> _TaskLeadership:
+        """Return the leadership for a call of the user's function, which the log calls `title`."""
+        leadership = self._task._leadership
+        assert leadership is not None
+        body = body_of(leadership)
+        body.description, body.advice = title, ADVICE_AFTER_LOSS
+        self.hold = _TaskLeadership(leadership, self._loop_thread, self.is_stopping)
+        return self.hold
+
+    async def call(self, function: Callable[[Any], T], argument: object, hold: _TaskLeadership) -> T:
+        """Call `function` in the thread that runs the task, with the current context variables."""
+
+        def call() -> T:
+            guard_work_by(hold._lock, threading.current_thread())
+            return call_synchronous(function, argument)
+
+        started: Call[T] = self.bridge.hand_over(Call(copy_context().run, call))
+        return await started.result(hold.end, may_exit=True)
 
 
 # Docstring generated by scripts/blocking, from its Args section on.
@@ -143,103 +194,45 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         check_client(client, Client)
         check_synchronous("work", work)
         self._name = name
-        self._election = client.election(name, ttl)
-        self._ttl_s = check_ttl(ttl)
         self._work = work
-        self._work_title = f"raftkv leader task {name!r}: the work"
-        # Observers of the election see this value while this process leads.
-        self._value = value
-        self._pause_s = pause_s
-        self._keys = JobKeys(name, "leader") if record else None
-        self._retention = None if self._keys is None else Retention(client.async_client, self._keys, keep)
-        # The key names of the job whose history may be deleted to free space, if a campaign fails with QuotaExceeded.
-        self._expendable = self._keys
-        self._leadership: _TaskLeadership | None = None
-        self._times_led = 0
-        self._client = client
-        # The newest candidacy. Only the client's loop thread uses it.
-        self._candidate: BlockingLeadership | None = None
-        self._lease_at_stop = 0
+        self._wrapped = leader_task.LeaderTask(
+            client.async_client, name, self._call_work, value=value, ttl=ttl, record=record, keep=keep
+        )
+        self._wrapped._has_noticed = self._has_noticed
+        self._runner = _Runner(self._wrapped, client.loop_thread, pause_s)
         self._was_stop_seen = False
-        # True if `check` has raised in `work` only because the task was stopped.
-        self._was_aborted = False
-        # `stop` sets only this flag, because a signal handler cannot safely set an event. The loop thread then sets
-        # `_stopped`.
-        self._is_stopping = False
-        self._stopped = ctrl_c.Event()
-        # The thread that runs the task during a `with` block.
-        self._thread: threading.Thread | None = None
-        # The context variables of the code that started the task. Each call of `work` runs in a copy of them.
-        self._user_context = Context()
 
     def __enter__(self) -> Self:
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""
-        if self._thread is not None:
-            raise ConfigError("task", f"{self._name!r} has already been started")
-        self._user_context = copy_user_context()
-        self._thread = threading.Thread(
-            target=self._run, args=(self._campaign_despite_errors,), name="raftkv-leader-task", daemon=True
-        )
-        sigterm.install(self)
-        self._thread.start()
+        self._runner.start(self._name)
         return self
 
     def __exit__(self, kind: object = None, *_: object) -> None:
-        is_unasked = kind is None and not self._is_stopping
-        self._stop_and_wait()
-        if is_unasked and self._was_aborted:
+        is_unasked = kind is None and not self._runner.is_stopping()
+        self._runner.stop_and_wait(self.stop)
+        if is_unasked and self._runner.hold is not None and self._runner.hold.has_aborted:
             text = (
                 f"raftkv leader task {self._name!r}: the end of the `with` block has aborted the work at its `check()`."
                 " To wait for the work, call `run()` instead. To stop it on purpose, call `stop()` in the block"
             )
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
-    def _stop_and_wait(self) -> None:
-        assert self._thread is not None
-        try:
-            self.stop()
-            ctrl_c.join(self._thread)
-        finally:
-            sigterm.uninstall(self)
-
-    def _campaign_despite_errors(self) -> None:
-        while True:
-            try:
-                self._campaign_until_done()
-            except SystemExit:
-                # Log the exit, because SystemExit would otherwise end this thread silently.
-                LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", self._name)
-            except Exception as error:  # noqa: BLE001 - it is logged
-                if isinstance(error, Closed) and self._is_client_closed():
-                    return
-                leader_task.log_failure(error, leader_task.WORK_FAILED_LOG_FORMAT, self._name)
-                if not self._stopped.wait(leader_task.BACKOFF.max_s):
-                    continue
-            return
-
-    def _is_client_closed(self) -> bool:
-        try:
-            return self._client.loop_thread.run(leader_task.is_closed(self._client.async_client, self._name))
-        except Closed:
-            return True
-
     # Docstring generated by scripts/blocking.
     @property
     def leading(self) -> bool:
         """Whether this process is guaranteed to be the leader now. Checks the local clock only."""
-        leadership = self._leadership
-        return leadership is not None and leadership.is_really_held
+        return self._wrapped.leading
 
     # Docstring generated by scripts/blocking.
     @property
     def times_led(self) -> int:
         """How many times this process has become leader."""
-        return self._times_led
+        return self._wrapped.times_led
 
     @property
     def stopped(self) -> bool:
         """Whether `stop` was called. `work` can poll this to return early."""
-        self._was_stop_seen = self._is_stopping
+        self._was_stop_seen = self._runner.is_stopping()
         return self._was_stop_seen
 
     def stop(self) -> None:
@@ -249,26 +242,14 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         remains the leader until `work` has ended, so guarded writes still succeed, and `run` still returns the result
         of `work`. If `work` is not running, or raises LockLost, `run` returns None.
         """
-        self._is_stopping = True
-        self._client.loop_thread.schedule_release(self._withdraw)
+        self._runner.stop(self._withdraw)
 
     def _withdraw(self) -> None:
-        self._stopped.set()
-        if (leadership := self._leadership) is not None:
-            leadership.end()
-        elif self._candidate is not None and not self._candidate.held:
-            self._lease_at_stop = leader_task.lease_of(self._candidate._leadership) or self._lease_at_stop
-            # `abandon` leaves the election in the background.
-            self._candidate._wrapped.abandon()
-
-    def _register_candidate(self, candidate: BlockingLeadership) -> None:
-        """Record `candidate` just before it campaigns, or raise NotLeading if the task was stopped.
-
-        `stop` cannot miss a new candidate, because `_withdraw` and this method both run in the loop thread.
-        """
-        if self._is_stopping:
-            raise NotLeading(STOPPED_REASON, code="LOCK_LOST")
-        self._candidate = candidate
+        # A leader is not cancelled, because it must still record the work's outcome, resign and return the result.
+        if self._wrapped._leadership is None:
+            self._runner.bridge.cancel_now()
+        elif self._runner.hold is not None:
+            self._runner.hold.end()
 
     def run(self) -> T | None:
         """Call `work` whenever this process is the leader, until one call of `work` returns as the leader.
@@ -283,96 +264,60 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             Exception: any other error raised by `work`. This process resigns first.
             Closed: the client was closed.
         """
-        self._user_context = copy_user_context()
-        return self._run(self._campaign_until_done)
+        result: T | None = self._runner.run()
+        return result
 
-    def _run(self, campaign: Callable[[], R]) -> R:
-        client = self._client
-        with sigterm.stopping_with(self.stop):
-            try:
-                return campaign()
-            finally:
-                # The client may be closed because the process is exiting, or because this is a forked child.
-                with contextlib.suppress(Closed):
-                    if sigterm.received():
-                        client.loop_thread.run(leader_task.leave_before_death(client.async_client, self._lease_at_stop))
-                    if self._retention is not None and self._retention.fence:
-                        client.loop_thread.run(self._retention.task_has_ended())
-
-    def _campaign_until_done(self) -> T | None:
-        policy = leader_task.CampaignPolicy(self._name, time.monotonic, self._pause_s)
-        while True:
-            # `_lead` adds to this list when `work` returns, because recording the run or resigning may still fail.
-            results: list[Returned[T]] = []
-            candidate = self._election.campaign(leader_task.candidate_value(self._value))
-            # This hook runs in the loop thread, just before the campaign starts.
-            candidate._before_acquire = partial(self._register_candidate, candidate)
-            try:
-                with candidate:
-                    self._leadership = leadership = _TaskLeadership(candidate, lambda: self._is_stopping)
-                    if self._is_stopping:
-                        return None
-                    candidate.when_lost(partial(leadership.on_lost, self._ttl_s))
-                    policy.elected()
-                    self._times_led += 1
-                    self._lead(leadership, results)
-            except LockLost as loss:
-                policy.lost(loss, is_ending=bool(results) or self._is_stopping)
-            except RaftkvError as error:
-                has_room = policy.needs_room(error) and self._make_room()
-                if not (results or has_room or policy.worker.survives(error)):
-                    raise
-            finally:
-                self._was_aborted = self._leadership is not None and self._leadership.has_aborted
-                self._leadership = None
-            if results and policy.ends_after(results[0], is_stopping=self._is_stopping):
-                # A failure to resign is ignored, because the lease will expire anyway.
-                return results[0].result
-            policy.end_campaign()
-            if self._is_stopping or self._stopped.wait(policy.worker.next_pause_s()):
-                return None
-
-    def _make_room(self) -> bool:
-        if self._expendable is None:
-            return False
-        return self._client.loop_thread.run(make_room(self._client.async_client, self._expendable))
-
-    def _call_work(self, leadership: _TaskLeadership) -> Returned[T]:
-        with leadership.running(self._work_title):
-            context = self._user_context.copy()
-            context.run(guard_work_by, leadership._lock)
-            result = context.run(call_synchronous, self._work, leadership)
-        return Returned.now(result, self._client.async_client, leadership._lock, was_notified=leadership.was_notified)
-
-    def _lead(self, leadership: _TaskLeadership, results: list[Returned[T]]) -> None:
-        if self._keys is None or self._retention is None:
-            results.append(self._call_work(leadership))
-            return
-        in_loop = self._client.loop_thread.run
-        runner = leader_task.candidate_value(self._value)
-        self._retention.fence = leadership.guard().token
-        recorder = Recorder(self._client.async_client, self._keys, leadership.guard(), runner)
-        error: BaseException | None = None
+    async def _call_work(self, leadership: Leadership) -> T:
+        hold = self._runner.new_hold(f"raftkv leader task {self._name!r}: the work")
+        # The leadership may have been lost, or the task stopped, while the start of the run was being recorded.
+        leadership.check()
+        if self._runner.is_stopping():
+            hold.end()
+        leadership.when_lost(hold.end)
         try:
-            in_loop(recorder.start())
-            # `guard` raises if the leadership was lost while the start of the run was being recorded.
-            leadership.guard()
-            results.append(self._call_work(leadership))
-        except BaseException as raised:
-            error = raised
+            return await self._runner.call(self._work, hold, hold)
+        except RaftkvError as error:
+            # An outage would not have ended the task, so it is no error of a task that is being stopped.
+            if is_outage(error) and self._runner.is_stopping():
+                LOG.warning("raftkv leader task %r: the work was interrupted: %r", self._name, error)
+                raise asyncio.CancelledError from error
             raise
-        finally:
-            # If `work` has seen that the property `stopped` is True, it may have returned early. So it then counts as
-            # notified of the stop, as if it had seen the leadership end.
-            was_notified = leadership.was_notified or self._was_stop_seen
-            held = leadership.is_really_held
-            # If `work` has forked, only the parent process records the end of the leadership.
-            if not self._client.loop_thread.is_inherited:
-                in_loop(
-                    leader_task.record_end_of_leadership(
-                        recorder, self._name, error, was_notified=was_notified, held=held
-                    )
-                )
+
+    def _has_noticed(self) -> bool:
+        # If `work` has seen that the property `stopped` is True, it may have returned early.
+        return self._was_stop_seen or (self._runner.hold is not None and self._runner.hold.was_notified)
+
+
+class _ScheduledTwin(scheduled_task.ScheduledTask):
+    """The asyncio `ScheduledTask`, with a blocking function as its work."""
+
+    runner: _Runner
+
+    async def _run_as_leader(self, leadership: Leadership) -> Any:
+        try:
+            await super()._run_as_leader(leadership)
+        except asyncio.CancelledError:
+            # Return instead, so that a stopped task waits for its resignation.
+            leadership.check()
+        except Exception as error:
+            # The error of a run that was stopped has been logged, and does not reach the caller.
+            if not self._was_notified(error):
+                raise
+            leadership.check()
+
+    async def _call_work(self, shift: scheduled_task.Shift, run: scheduled_task.ScheduledRun) -> None:
+        hold = self.runner.new_hold(f"raftkv schedule {self._name!r}: the work for {run.time}")
+        scheduled_task.attach(run, hold, hold.lost)
+        shift.begin_run(run, hold.end)
+        await self.runner.call(self._work, run, hold)
+
+    def _was_notified(self, error: BaseException | None) -> bool:
+        if isinstance(error, asyncio.CancelledError):
+            # The function has not begun, unless it has raised this error itself.
+            return super()._was_notified(error)
+        # A run that has only exceeded `max_runtime` has failed, and does not end the leadership.
+        hold = self.runner.hold
+        return hold is not None and hold.was_notified and (self.runner.is_stopping() or not hold._lock.held)
 
 
 # Docstring generated by scripts/blocking, from its Args section on.
@@ -459,35 +404,32 @@ class ScheduledTask(Named, Wrapper):
         ttl: Duration = 10.0,
     ) -> None:
         check_client(client, Client)
-        self._schedule = scheduled_task.Schedule(
+        check_synchronous("work", work)
+        self._name = name
+        self._wrapped = _ScheduledTwin(
+            client.async_client,
             name,
-            every,
-            offset,
-            cron,
-            timezone,
+            work,  # type: ignore[arg-type]
+            every=every,
+            offset=offset,
+            cron=cron,
+            timezone=timezone,
             at_least_once=at_least_once,
             max_lateness=max_lateness,
             max_runtime=max_runtime,
             skip_after_change=skip_after_change,
+            owner=owner,
+            ttl=ttl,
         )
-        self._name = name
-        check_synchronous("work", work)
-        self._client = client
-        self._work = work
-        self._owner = owner
-        election = self._schedule.keys.election
-        self._leader_task = LeaderTask(client, election, self._run_as_leader, value=owner, ttl=ttl, record=False)
-        self._leader_task._expendable = self._schedule.keys
-        # `_run_as_leader` is not the user's function, and may wait for the cluster for a while after a loss.
-        self._leader_task._work_title = ""
+        self._runner = self._wrapped.runner = _Runner(self._wrapped._leader_task, client.loop_thread, PAUSE_S)
 
     def __enter__(self) -> Self:
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""
-        self._leader_task.__enter__()
+        self._runner.start(self._name)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._leader_task._stop_and_wait()
+        self._runner.stop_and_wait(self.stop)
 
     def run(self) -> None:
         """Run `work` at each scheduled time while this process is the leader, until `stop` is called.
@@ -502,7 +444,7 @@ class ScheduledTask(Named, Wrapper):
             Closed: the client was closed.
             ConditionFailed: the key `<name>/.schedule/done` does not hold a time (code NOT_A_TIME).
         """
-        self._leader_task.run()
+        self._runner.run()
 
     def stop(self) -> None:
         """Ask a running `work` to end. `run` returns once it has ended. Callable from any thread.
@@ -510,39 +452,4 @@ class ScheduledTask(Named, Wrapper):
         If `work` has noticed the request, for example through `ScheduledRun.check`, the run counts as interrupted. If
         `work` never checks, it runs to its end, and the run counts as complete.
         """
-        self._leader_task.stop()
-
-    def _run_as_leader(self, leadership: BlockingLeadership) -> None:
-        assert isinstance(leadership, _TaskLeadership)
-        in_loop = self._client.loop_thread.run
-        shift = scheduled_task.Shift(self._client.async_client, self._schedule, leadership, self._owner)
-        try:
-            in_loop(as_coroutine(lambda: leadership.when_over(shift.wake)))
-            in_loop(shift.begin())
-            while True:
-                run = in_loop(shift.next_run(leadership.lost))
-                if self._leader_task._is_stopping and leadership.is_really_held:
-                    # This process has claimed the scheduled run but has not begun it. `shift.close` undoes the claim,
-                    # so that the next leader can do the run.
-                    return
-                in_loop(as_coroutine(partial(shift.begin_run, run, leadership.end)))
-                try:
-                    with leadership.running(f"raftkv schedule {self._name!r}: the work for {run.time}"):
-                        copy_context().run(call_synchronous, self._work, run)
-                except BaseException as error:
-                    # If `work` has forked, only the parent process records the end of the run.
-                    if self._client.loop_thread.is_inherited:
-                        raise
-                    was_notified = leadership.was_notified
-                    is_complete = in_loop(
-                        shift.end_run(run, error, was_notified=was_notified, held=leadership.is_really_held)
-                    )
-                    if not is_complete and not (was_notified and isinstance(error, Exception)):
-                        raise
-                else:
-                    in_loop(
-                        shift.end_run(run, None, was_notified=leadership.was_notified, held=leadership.is_really_held)
-                    )
-        finally:
-            if not self._client.loop_thread.is_inherited:
-                in_loop(shift.close())
+        self._runner.stop(lambda: self._runner.bridge.cancel_now())

@@ -153,14 +153,13 @@ def log_failure(error: BaseException, text: str, *arguments: object) -> None:
 
 
 async def record_end(
-    recorder: Recorder, name: Text, error: BaseException | None, *, was_notified: bool, held: bool
+    recorder: Recorder, name: Text, error: BaseException | None, *, was_notified: bool, leadership: Lock
 ) -> None:
     """Record how a call of the user's function has ended.
 
     Args:
         error: the exception that the function raised, or None if it returned.
         was_notified: whether the function was notified that it should stop.
-        held: whether this process is still the leader, as far as it knows.
     """
     if error is None:
         recorder.end("interrupted" if was_notified else "succeeded")
@@ -170,10 +169,10 @@ async def record_end(
         is_failure = isinstance(error, Exception) and not isinstance(error, LockLost)
         recorder.end("failed" if is_failure else "interrupted", error_text(error))
     try:
-        is_saved = held and await recorder.save()
+        is_saved = leadership.held and await recorder.save()
     except asyncio.CancelledError:
         # A stop that comes just after the function's end must not leave the run recorded as interrupted.
-        if not was_notified:
+        if leadership.held and not was_notified:
             await recorder.save()
         raise
     if is_saved and isinstance(error, LockLost) and not was_notified:
@@ -185,7 +184,7 @@ async def record_end(
 
 
 async def record_end_of_leadership(
-    recorder: Recorder, name: Text, error: BaseException | None, *, was_notified: bool, held: bool
+    recorder: Recorder, name: Text, error: BaseException | None, *, was_notified: bool, leadership: Lock
 ) -> None:
     """Record how a `LeaderTask`'s work has ended, and close `recorder`.
 
@@ -194,10 +193,10 @@ async def record_end_of_leadership(
     try:
         if isinstance(error, RaftkvError) and is_outage(error):
             recorder.end("interrupted", error_text(error))
-            if held:
+            if leadership.held:
                 await recorder.save()
         else:
-            await record_end(recorder, name, error, was_notified=was_notified, held=held)
+            await record_end(recorder, name, error, was_notified=was_notified, leadership=leadership)
     except asyncio.CancelledError:
         # The cancellation replaces `error`, which no caller will receive, so log `error` here.
         if isinstance(error, Exception) and not isinstance(error, LockLost):
@@ -321,6 +320,13 @@ class LeaderTask(Named, Generic[T]):
         self._background: BackgroundTasks | None = None
         # The context variables with which the user started the task.
         self._user_context = Context()
+        # The lease of the latest leadership, or 0.
+        self._lease = 0
+        # The blocking twin sets the attributes below. It stops a leader without a cancellation, and only it knows
+        # whether its function has noticed a stop or a loss.
+        self._pause_s: float | None = None
+        self._is_stopping = False
+        self._has_noticed: Callable[[], bool] | None = None
 
     async def __aenter__(self) -> Self:
         if self._background is not None:
@@ -343,7 +349,7 @@ class LeaderTask(Named, Generic[T]):
                 if isinstance(error, Closed) and await is_closed(self._client, self._name):
                     return
                 log_failure(error, WORK_FAILED_LOG_FORMAT, self._name)
-                if not being_cancelled():
+                if not (being_cancelled() or self._is_stopping):
                     raise TryAgain from error
 
         await Worker(None, has_caller=False, pauses=Backoff(BACKOFF.max_s, BACKOFF.max_s)).persist(attempt)
@@ -384,7 +390,7 @@ class LeaderTask(Named, Generic[T]):
 
         def cancel() -> None:
             nonlocal lease
-            lease = lease_of(self._candidate)
+            lease = lease_of(self._candidate) or self._lease
             if task is not None:
                 task.cancel()
 
@@ -399,13 +405,13 @@ class LeaderTask(Named, Generic[T]):
                         await self._retention.task_has_ended()
 
     async def _campaign_until_done(self) -> T:
-        policy = CampaignPolicy(self._name, asyncio.get_running_loop().time)
+        policy = CampaignPolicy(self._name, asyncio.get_running_loop().time, self._pause_s)
         # Count only new cancellation requests. The caller's task may still carry one from a cancellation or a failed
         # TaskGroup that it has handled, and that is no request to stop.
         earlier_cancellations = cancellation_count()
 
         def is_cancelled() -> bool:
-            return cancellation_count() > earlier_cancellations
+            return self._is_stopping or cancellation_count() > earlier_cancellations
 
         attempt = partial(self._campaign_once, policy, is_cancelled)
         outcome = await policy.worker.persist(attempt, before_pause=policy.end_campaign)
@@ -425,7 +431,13 @@ class LeaderTask(Named, Generic[T]):
                 policy.elected()
                 self._leadership = leadership
                 self._times_led += 1
-                await self._lead(leadership, results, is_cancelled)
+                self._lease = lease_of(leadership)
+                try:
+                    await self._lead(leadership, results, is_cancelled)
+                finally:
+                    # Leave the release to `leave_before_death`, which gives up in time to report an outage.
+                    if sigterm.received() and being_cancelled():
+                        leadership.abandon()
         except LockLost as loss:
             policy.lost(loss, is_ending=bool(results) or is_cancelled())
             # If the leadership was lost while a cancelled `work` was cleaning up, LockLost may have replaced the
@@ -458,7 +470,8 @@ class LeaderTask(Named, Generic[T]):
         async def work() -> None:
             guard_work_by(leadership)
             result = await self._work(leadership)
-            results.append(Returned.now(result, self._client, leadership))
+            was_notified = self._has_noticed is not None and self._has_noticed()
+            results.append(Returned.now(result, self._client, leadership, was_notified=was_notified))
 
         if self._keys is None or self._retention is None:
             await call_in_own_task(work, self._user_context)
@@ -475,7 +488,7 @@ class LeaderTask(Named, Generic[T]):
         finally:
             # GeneratorExit means that the event loop is gone, so nothing can be awaited.
             if not isinstance(error, GeneratorExit):
-                was_notified = is_cancelled()
+                was_notified = (self._has_noticed or is_cancelled)()
                 await record_end_of_leadership(
-                    recorder, self._name, error, was_notified=was_notified, held=leadership.held
+                    recorder, self._name, error, was_notified=was_notified, leadership=leadership
                 )

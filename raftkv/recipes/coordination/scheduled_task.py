@@ -204,15 +204,11 @@ async def _read_history(client: AsyncClient, keys: JobKeys) -> tuple[Record | No
 class Shift:
     """Makes the decisions and the writes of a `ScheduledTask` during one leadership.
 
-    The asyncio and blocking versions of `ScheduledTask` both use this class, and only call the work themselves.
-
     Call `begin`, then `next_run`, `begin_run` and `end_run` for each run, and finally `close`, all in the client's
     event loop. `begin`, `next_run` and `end_run` raise LockLost if `leadership` has ended.
     """
 
-    def __init__(
-        self, client: AsyncClient, schedule: Schedule, leadership: Leadership | BlockingLeadership, owner: Text
-    ) -> None:
+    def __init__(self, client: AsyncClient, schedule: Schedule, leadership: Leadership, owner: Text) -> None:
         self._client = client
         self._schedule = schedule
         self._keys = schedule.keys
@@ -238,10 +234,6 @@ class Shift:
         self._worker = Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S))
         self._woken = asyncio.Event()
         self._background = BackgroundTasks(f"raftkv schedule {schedule.name!r}")
-
-    def wake(self) -> None:
-        """Wake a waiting `next_run`, so that it checks the leadership and any request from `Jobs.run_now`."""
-        self._woken.set()
 
     async def begin(self) -> None:
         """Read the last scheduled time that is done, and take over the job.
@@ -302,8 +294,8 @@ class Shift:
             await self._recorder.update(ledger.done)
             await self._mark_done(ledger.done)
 
-    async def next_run(self, lost: threading.Event | None = None) -> ScheduledRun:
-        """Wait until a run is due, claim it and return it. If `lost` is given, it becomes the run's `lost` event."""
+    async def next_run(self) -> ScheduledRun:
+        """Wait until a run is due, claim it and return it."""
         while True:
             self._woken.clear()
             self._leadership.check()
@@ -333,8 +325,7 @@ class Shift:
             # Check the leadership again, because a new leader may have begun the same run in the meantime.
             self._leadership.check()
         run = ScheduledRun(time, self._guard)
-        object.__setattr__(run, "_leadership", self._leadership)
-        object.__setattr__(run, "_lost", lost or ctrl_c.Event())
+        attach(run, self._leadership, ctrl_c.Event())
         return run
 
     def _seconds_until_next(self) -> float:
@@ -371,17 +362,17 @@ class Shift:
         self._recorder.end("failed", job_records.error_text(overrun))
         await self._recorder.save()
 
-    async def end_run(self, run: ScheduledRun, error: BaseException | None, *, was_notified: bool, held: bool) -> bool:
+    async def end_run(self, run: ScheduledRun, error: BaseException | None, *, was_notified: bool) -> bool:
         """Record the end of a run, and mark it as done if `at_least_once` requires that.
 
-        Return False if the caller must raise `error`. `error`, `was_notified` and `held` are as in `record_end`.
+        Return False if the caller must raise `error`. `error` and `was_notified` are as in `record_end`.
         """
         if (limit := self._limit) is not None:
             self._limit = None
             limit.cancel()
         if (overrun := self._overrun) is not None:
             self._overrun = None
-            if held:
+            if self._leadership.held:
                 await self._end_overrun(run, overrun)
             return not was_notified and (error is None or isinstance(error, Exception | asyncio.CancelledError))
         if isinstance(error, Closed) and await is_closed(self._client, self._schedule.name):
@@ -397,12 +388,14 @@ class Shift:
             if is_complete and self._schedule.at_least_once:
                 await self._claim_finished(run.time)
         finally:
-            await record_end(self._recorder, self._schedule.name, error, was_notified=was_notified, held=held)
+            await record_end(
+                self._recorder, self._schedule.name, error, was_notified=was_notified, leadership=self._leadership
+            )
         return is_complete
 
     async def _claim_finished(self, time: datetime) -> None:
         """Call `_claim` for a run that has finished. A cancellation waits for that, for up to `LATE_CLAIM_S`."""
-        if being_cancelled():
+        if being_cancelled() and self._leadership.held:
             await self._claim_in_time(time)
             return
         try:
@@ -503,9 +496,9 @@ class Shift:
         async def watch_requests() -> None:
             async with self._client.watch(self._keys.requested, filters=["nodelete"]) as watch:
                 # Wake `next_run` once, in case a run was requested before the watch began.
-                self.wake()
+                self._woken.set()
                 async for _ in watch:
-                    self.wake()
+                    self._woken.set()
             raise TryAgain
 
         # Trouble is not logged, because the user's role may cover only the election and the key `done`.
@@ -643,30 +636,35 @@ class ScheduledTask(Named):
         shift = Shift(self._client, self._schedule, leadership, self._owner)
         try:
             await shift.begin()
-            while True:
+            # A blocking function may run to its end without noticing a cancellation.
+            while not being_cancelled():
                 run = await shift.next_run()
                 try:
                     await call_in_own_task(partial(self._call_work, shift, run))
                 except GeneratorExit:
                     raise
                 except BaseException as error:
-                    # If a cancelled `work` raised an error while cleaning up, that error has replaced the
-                    # CancelledError. So ask the task whether it is being cancelled.
-                    if was_notified := being_cancelled():
+                    if was_notified := self._was_notified(error):
                         # Notify any threads that `work` has started, which the cancellation does not reach.
                         run.lost.set()
-                    if not await shift.end_run(run, error, was_notified=was_notified, held=leadership.held):
+                    if not await shift.end_run(run, error, was_notified=was_notified):
                         raise
                 else:
-                    was_notified = being_cancelled()
-                    if not await shift.end_run(run, None, was_notified=was_notified, held=leadership.held):
-                        # `work` has swallowed the cancellation, so raise it again.
-                        raise asyncio.CancelledError
+                    if not await shift.end_run(run, None, was_notified=self._was_notified(None)):
+                        break
                 finally:
                     for callback in self._after_run:
                         callback()
+            # `work` has swallowed the cancellation, so raise it again.
+            raise asyncio.CancelledError
         finally:
             await shift.close()
+
+    def _was_notified(self, error: BaseException | None) -> bool:
+        """Return whether the work that has just ended with `error` was told to end."""
+        # If a cancelled `work` raised an error while cleaning up, that error has replaced the CancelledError. So ask
+        # the task whether it is being cancelled.
+        return being_cancelled()
 
     async def _call_work(self, shift: Shift, run: ScheduledRun) -> None:
         task = asyncio.current_task()
@@ -678,6 +676,12 @@ class ScheduledTask(Named):
 def now() -> datetime:
     """Return the time by this machine's clock."""
     return datetime.now(UTC)
+
+
+def attach(run: ScheduledRun, leadership: Leadership | BlockingLeadership, lost: threading.Event) -> None:
+    """Make `leadership` and `lost` the sources from which `run` tells its work whether to go on."""
+    object.__setattr__(run, "_leadership", leadership)
+    object.__setattr__(run, "_lost", lost)
 
 
 def schedule_of(task: ScheduledTask) -> Schedule:

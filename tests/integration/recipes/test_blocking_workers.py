@@ -131,7 +131,8 @@ def test_work_that_ignores_a_loss_is_logged(blocking_client, take_away, caplog, 
 
     [error] = errors(caplog)
     assert "'reports': the work" in error
-    assert "goes on without its leadership, which was lost 2 s ago" in error
+    assert "goes on without its lock, which is lost" in error
+    assert "let the work test `held`, `check()` or `lost`" in error
 
 
 def test_check_names_the_time_limit_after_max_runtime(blocking_client):

@@ -9,17 +9,18 @@ from unittest import mock
 import pytest
 
 from raftkv import AsyncClient, Client, Closed, LockLost, Unavailable
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.common.backoff import Backoff
 from raftkv.recipes import LeaderTask, blocking
 from raftkv.recipes.coordination import leader_task
 
 
-def client_in_an_outage(kind):
+def client_in_an_outage():
     """Return a mock client whose first three campaigns fail, and whose fourth finds the client closed."""
-    client, errors = mock.MagicMock(kind), [Unavailable("down")] * 3 + [Closed("closed")]
+    client, errors = mock.MagicMock(AsyncClient), [Unavailable("down")] * 3 + [Closed("closed")]
     client.election = mock.MagicMock()
     campaign = client.election().campaign()
-    campaign.__enter__.side_effect = campaign.__aenter__.side_effect = errors
+    campaign.__aenter__.side_effect = errors
     return client
 
 
@@ -31,7 +32,7 @@ def backoff_without_jitter(monkeypatch):
 
 @pytest.mark.usefixtures("backoff_without_jitter")
 async def test_the_asyncio_task_backs_off():
-    task = LeaderTask(client_in_an_outage(AsyncClient), "job", asyncio.sleep, record=False)
+    task = LeaderTask(client_in_an_outage(), "job", asyncio.sleep, record=False)
     with mock.patch("asyncio.sleep") as sleep, pytest.raises(Closed):
         await task.run()
     assert [call.args[0] for call in sleep.call_args_list] == [1, 2, 3]
@@ -43,10 +44,11 @@ async def test_the_asyncio_task_backs_off():
 )
 def test_the_blocking_task_backs_off_unless_it_has_a_fixed_pause(options, pauses):
     """The blocking task has a fixed pause of 0.5 s by default, and backs off only with `pause_s=None`."""
-    task = blocking.LeaderTask(client_in_an_outage(Client), "job", print, record=False, **options)
-    with mock.patch.object(task._stopped, "wait", return_value=False) as wait, pytest.raises(Closed):
+    client = mock.Mock(Client, async_client=client_in_an_outage(), loop_thread=LoopThread())
+    task = blocking.LeaderTask(client, "job", print, record=False, **options)
+    with mock.patch("raftkv.recipes.support.worker.asyncio", sleep=mock.AsyncMock()) as patched, pytest.raises(Closed):
         task.run()
-    assert [call.args[0] for call in wait.call_args_list] == pauses
+    assert [call.args[0] for call in patched.sleep.call_args_list] == pauses
 
 
 @pytest.mark.usefixtures("backoff_without_jitter")

@@ -30,6 +30,7 @@ from raftkv.client import (
     TxnResult,
     Unavailable,
 )
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.txn import Branches
 from raftkv.recipes import Barrier, Counter, Instance, LeaderTask, PriorityQueue, Queue, Registry, Semaphore, blocking
 from tests.support.waiting import eventually
@@ -403,6 +404,7 @@ class FakeCampaign:
     """A campaign that leads at once. It raises `entering` instead of leading, and `leaving` when it resigns."""
 
     held = True
+    key = b"boss/1"
     _acquisition = None
 
     def __init__(self, entering: Exception | None, leaving: Exception | None) -> None:
@@ -412,35 +414,33 @@ class FakeCampaign:
     def when_lost(self, callback: object) -> None:
         """It is never lost."""
 
-    def __enter__(self) -> FakeCampaign:
+    def check(self) -> None:
+        """It is never lost."""
+
+    async def __aenter__(self) -> FakeCampaign:
         if self.entering is not None:
             raise self.entering
         return self
 
-    def __exit__(self, *error: object) -> None:
+    async def __aexit__(self, *error: object) -> None:
         if self.leaving is not None:
             raise self.leaving
-
-    async def __aenter__(self) -> FakeCampaign:
-        return self.__enter__()
-
-    async def __aexit__(self, *error: object) -> None:
-        self.__exit__(*error)
 
 
 class ScriptedElectionClient:
     """A client whose elections have the given campaigns, one after the other."""
 
-    async_client = None
-
     def __init__(self, *campaigns: FakeCampaign) -> None:
         self.left = list(campaigns)
+        self.async_client = self
+        self.loop_thread = LoopThread()
 
     def election(self, name: str, ttl: float) -> ScriptedElectionClient:
         return self
 
     def campaign(self, value: object) -> FakeCampaign:
-        return self.left.pop(0)
+        # The blocking task looks at a campaign without a value, which it never starts.
+        return self.left.pop(0) if value else mock.Mock()
 
 
 async def run_leader_task(kind: str, client: ScriptedElectionClient) -> object:
@@ -452,8 +452,9 @@ async def run_leader_task(kind: str, client: ScriptedElectionClient) -> object:
         with (
             mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership") as wrapper,
             mock.patch("raftkv.recipes.blocking.tasks.guard_work_by"),
+            mock.patch("raftkv.recipes.blocking.tasks.body_of"),
+            mock.patch("raftkv.recipes.coordination.leader_task.guard_work_by"),
         ):
-            wrapper.return_value._lock = FakeCampaign(None, None)
             wrapper.return_value.was_notified = False
             return await asyncio.to_thread(task.run)
 

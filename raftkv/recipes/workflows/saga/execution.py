@@ -27,6 +27,7 @@ from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.ownership import Ownership
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.transactions import pause_after_conflict
+from raftkv.recipes.support.waiting import Deadline
 from raftkv.recipes.workflows.saga import state as saga_state
 from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
 from raftkv.recipes.workflows.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
@@ -181,9 +182,10 @@ class Execution:
         """Store the state and the writes of a successful step. Return False if a condition of `attempt` fails.
 
         A cancellation leaves the write to `late_save`, because the step would otherwise run again. If the caller's
-        deadline passed during the step, the cancellation is also delayed by up to `STORE_RESULT_WAIT_S`.
+        deadline passed during the step, the cancellation is also delayed until the write has had `STORE_RESULT_WAIT_S`.
         """
         is_in_time = remaining_s() > 0
+        wait = Deadline(STORE_RESULT_WAIT_S)
         save_task = None
         try:
             if is_in_time and not self._is_cancelled():
@@ -197,7 +199,7 @@ class Execution:
             self.late_save = save_task
             save_task.add_done_callback(lambda _: attempt._close_and_release_locks())
             if not is_in_time:
-                await asyncio.wait([save_task], timeout=STORE_RESULT_WAIT_S)
+                await asyncio.wait([save_task], timeout=wait.remaining())
             raise
 
     async def _save_in_time(self, new_state: SagaState, attempt: StepAttempt) -> bool:
