@@ -519,8 +519,8 @@ def context_of(client: AsyncClient) -> ClientContext:
 
 
 def is_closing(client: AsyncClient) -> bool:
-    """Return whether `close` has begun to revoke the leases of `client`."""
-    return keepalive_of(client._context).closing
+    """Return whether `close` has begun to revoke the leases of `client`, or has finished."""
+    return client._context.pool.closed or keepalive_of(client._context).closing
 
 
 def known_outage(client: AsyncClient) -> str:

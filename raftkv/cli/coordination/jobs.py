@@ -17,6 +17,7 @@ from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
 
 if TYPE_CHECKING:
+    from raftkv.client import AsyncClient
     from raftkv.recipes import Job, JobRun, Jobs
 
 T = TypeVar("T")
@@ -24,6 +25,7 @@ JOB_COLUMNS = ("NAME", "SCHEDULE", "STATE", "RUNNER", "STANDBY", "LAST RUN", "NE
 RUN_COLUMNS = ("SCHEDULED (UTC)", "STARTED (UTC)", "TOOK", "RUNNER", "OUTCOME", "ERROR")
 # The maximum width of the ATTENTION column in the table of jobs. `jobs show` and `jobs check` print the full text.
 ATTENTION_WIDTH = 60
+CLUSTER_IS_FULL = "no run can start, because the cluster is out of space (NOSPACE alarm)"
 
 
 class JobsGroup(SuggestingGroup):
@@ -131,24 +133,29 @@ def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
 
     A job needs attention if its last run failed, was interrupted or was missed, if it is more than a minute overdue, or
     if no process is left to run it. A job also needs attention if its last outcome or its next scheduled time is
-    unknown.
+    unknown. While the cluster is full, no scheduled job can run, so each that is not paused needs attention.
 
     The exit code is also 1 if a NAME matches no job, or if the cluster does not answer. A retired job, which is a job
     that was removed from its scheduler, is checked only if you give its full name.
     """
 
-    async def examine(jobs: Jobs) -> list[tuple[bytes, str | None]]:
+    async def examine(client: AsyncClient) -> list[tuple[bytes, str | None]]:
+        from raftkv.recipes import Jobs
+
+        jobs = Jobs(client)
+        is_full = await _is_full(client)
         if not names:
-            return [(job.name, job.attention) for job in await _list(jobs, "") if not job.retired]
+            return [(job.name, _attention(job, is_full)) for job in await _list(jobs, "") if not job.retired]
         results: list[tuple[bytes, str | None]] = []
         for name in names:
             found = await _list(jobs, name) if prefix else [await jobs.get(argument_bytes(name))]
             missing = (argument_bytes(name), "no job has this prefix" if prefix else "there is no such job")
-            results += [(job.name, job.attention) for job in found if job and not (prefix and job.retired)] or [missing]
+            checked = [(job.name, _attention(job, is_full)) for job in found if job and not (prefix and job.retired)]
+            results += checked or [missing]
         return list(dict.fromkeys(results))
 
     # Sort the jobs that need attention first, because monitoring systems show the first line of the output.
-    results = sorted(_call(settings, examine), key=lambda result: result[1] is None)
+    results = sorted(_with_client(settings, examine), key=lambda result: result[1] is None)
     if not results:
         click.echo(_no_jobs(""), err=True)
     is_ok = not any(attention for _, attention in results)
@@ -158,14 +165,36 @@ def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
     return 0 if is_ok else 1
 
 
+async def _is_full(client: AsyncClient) -> bool:
+    from raftkv.client import InvalidRequest
+
+    try:
+        return any(alarm.name == "NOSPACE" for alarm in await client.maintenance.alarms())
+    except InvalidRequest:
+        # The user's role or a proxy may allow only requests for keys.
+        return False
+
+
+def _attention(job: Job, is_full: bool) -> str | None:
+    """Return why `job` needs attention. A full cluster comes first, because it explains the other reasons."""
+    if is_full and (job.attention or (job.kind == "scheduled" and not job.paused)):
+        return "; ".join(filter(None, [CLUSTER_IS_FULL, job.attention]))
+    return job.attention
+
+
 def _call(settings: Settings, action: Callable[[Jobs], Awaitable[T]]) -> T:
+    from raftkv.recipes import Jobs
+
+    return _with_client(settings, lambda client: action(Jobs(client)))
+
+
+def _with_client(settings: Settings, action: Callable[[AsyncClient], Awaitable[T]]) -> T:
     from raftkv.cli.common.calls import create_client, run_coroutine
     from raftkv.client import ConditionFailed
-    from raftkv.recipes import Jobs
 
     async def call() -> T:
         async with create_client(settings) as client:
-            return await action(Jobs(client))
+            return await action(client)
 
     try:
         return run_coroutine(call())

@@ -210,9 +210,9 @@ class WriteBehind(Generic[V]):
 
     async def _run_writers(self) -> Exception | None:
         async with self._flush_mutex:
-            # The writers pop keys from the end of this list. The denied keys come last, because the user may never get
-            # their permission, and they must not delay the other keys.
-            keys = sorted(reversed(self.pending.by_key), key=lambda key: key not in self._denied_keys)
+            # The writers pop keys from the end of this list. They reach the denied keys last, because the user may
+            # never get their permission, and they must not delay the other keys.
+            keys = sorted(self.pending.by_key, key=self._denied_keys.__contains__)[::-1]
             errors = await asyncio.gather(
                 *(self._write_keys(keys) for _ in range(min(CONCURRENT_WRITES_MAX, len(keys))))
             )

@@ -12,7 +12,7 @@ import threading
 
 import pytest
 
-from raftkv.client import Client
+from raftkv.client import Alarm, Client
 from raftkv.recipes.blocking import Jobs, LeaderTask, ScheduledTask
 from tests.support.commands import ask_raftkv
 from tests.support.pseudo_terminal import run_on_terminal
@@ -127,6 +127,25 @@ def test_a_terminal_gets_no_control_characters(endpoints, name, nasty_name):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("kind", ["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
+def test_check_names_a_full_cluster_before_a_job_is_overdue(kind, tmp_path):
+    with cluster_with_auth(kind, tmp_path, 1) as cluster, Client(cluster.endpoints, timeout=30, **ROOT) as client:
+        add_user(cluster, "app", "app/")
+        check = f"jobs check app/ --prefix --endpoints {cluster.endpoints[0]} --user app:{ROOT['password']}"
+        with ScheduledTask(client, "app/job", print, **NEVER), ScheduledTask(client, "app/paused", print, **NEVER):
+            until(lambda: [job.schedule is not None for job in Jobs(client).list()] == [True, True])
+            Jobs(client).pause("app/paused")
+
+            client.maintenance.arm(Alarm(client.cluster.members()[0].id, "NOSPACE"))
+            assert raftkv(check, code=1).splitlines() == [
+                "app/job: no run can start, because the cluster is out of space (NOSPACE alarm)",
+                "app/paused: ok",
+            ]
+
+            client.maintenance.disarm()
+            assert raftkv(check) == "app/job: ok\napp/paused: ok\n"
+
+
 @pytest.mark.parametrize("kind", ["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
 def test_a_user_with_one_prefix(kind, tmp_path):
     """A user who may read and write only app/ can use every command for a job there, but cannot check all jobs."""
