@@ -53,7 +53,7 @@ from raftkv.client.for_recipes import body_of, check_seconds
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import ctrl_c
-from raftkv.recipes.coordination import job_records, owing, timetables
+from raftkv.recipes.coordination import job_records, owing, restores, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room
 from raftkv.recipes.coordination.job_records import DAMAGE, JobFailed, JobKeys, JobRun, Record
 from raftkv.recipes.coordination.leader_task import (
@@ -221,6 +221,7 @@ class Shift:
         # The scheduled times up to this time already have run records.
         self._recorded = timetables.UNIX_EPOCH
         self._controls: dict[bytes, KeyValue] = {}
+        self._controls_revision = 0
         # The request from `Jobs.run_now` that has caused the current run, or None for a scheduled run.
         self._request: KeyValue | None = None
         # The mod revision of the last request from `Jobs.run_now` that this leader has claimed.
@@ -245,8 +246,8 @@ class Shift:
         """
         name = self._schedule.name
         key = self._keys.done
-        item = await self._until_response(lambda: self._client.get(key, serializable=False))
-        if item is None:
+        found = await self._until_response(lambda: self._client.range(key, serializable=False))
+        if (item := next(iter(found.items), None)) is None:
             await self._mark_done(self._schedule.times_around(now()).latest)
         else:
             try:
@@ -262,12 +263,19 @@ class Shift:
                     "raftkv schedule %r: nothing will run before %s, because a process whose clock was ahead marked "
                     "that time as done; delete the key %r to resume immediately", name, done, key
                 )  # fmt: skip
-            await self._take_over()
+            await self._take_over(self._restore_time(item, found.revision))
         await self._recorder.update(self._ledger.done)
         self._background.start(self._watch_controls())
 
-    async def _take_over(self) -> None:
-        """Read the earlier leaders' run records, and decide which times to skip if the schedule has changed."""
+    def _restore_time(self, item: KeyValue, revision: int) -> datetime | None:
+        """Return the time of a restore that may have set `item` back, unless the job's runs may be repeated."""
+        return None if self._schedule.at_least_once else restores.restore_time(item.mod_revision, revision, now())
+
+    async def _take_over(self, restored_at: datetime | None) -> None:
+        """Read the earlier leaders' run records, and decide which times to skip after a restore or a new schedule.
+
+        A leader whose leadership outlasts a restore need not decide again, because it knows all runs since it began.
+        """
         record = None
         runs = list[JobRun]()
         done = self._ledger.done
@@ -278,6 +286,9 @@ class Shift:
             if unrecorded := job_records.unrecorded_run(done, record, runs):
                 self._recorder.add(unrecorded)
         ledger, entries = self._schedule.take_over(done, record, runs)
+        if restored_at is not None:
+            ledger, not_run = ledger.after_restore(self._schedule.times_around, restored_at)
+            entries += [job_records.entry_for(not_run)] if not_run else []
         times = [run.scheduled for run in runs if run.scheduled and not (run.manual or run.by_change)]
         self._recorded = min(now(), max(times, default=self._recorded))
         if entries:
@@ -293,6 +304,9 @@ class Shift:
             self._recorder.record = replace(self._recorder.record, skip_until=ledger.settled)
             await self._recorder.update(ledger.done)
             await self._mark_done(ledger.done)
+        elif restored_at is not None:
+            # Rewrite the key, so that later leaders know that this restore has been dealt with.
+            await self._mark_done(done)
 
     async def next_run(self) -> ScheduledRun:
         """Wait until a run is due, claim it and return it."""
@@ -307,6 +321,8 @@ class Shift:
             # schedule would never serve the request.
             self._request = request if request and request.mod_revision != self._served_revision else None
             if self._request is not None:
+                if await self._skip_request(self._request):
+                    continue
                 time = now()
                 with contextlib.suppress(*DAMAGE):
                     time = job_records.decode_time(self._request.value)
@@ -456,6 +472,17 @@ class Shift:
         await self._recorder.save()
         return True
 
+    async def _skip_request(self, request: KeyValue) -> bool:
+        """Return whether `request` is dropped and recorded as missed, because a restore has brought it back."""
+        missed = job_records.missed_request(request, self._restore_time(request, self._controls_revision))
+        if missed is None:
+            return False
+        await self._claim(now())
+        LOG.warning(SKIPPED_LOG_FORMAT, self._schedule.name, missed.scheduled, missed.error)
+        self._recorder.add(missed)
+        await self._recorder.save()
+        return True
+
     async def _claim(self, time: datetime) -> None:
         """Mark `time` as done, or delete the request that caused the run, so that no leader starts the run again."""
         if (request := self._request) is None:
@@ -491,6 +518,7 @@ class Shift:
             # cover only the election and the key `done`.
             return
         self._controls = {item.key: item for item in found.items}
+        self._controls_revision = found.revision
 
     async def _watch_controls(self) -> None:
         async def watch_requests() -> None:
@@ -545,7 +573,9 @@ class ScheduledTask(Named):
             With a `tzinfo` class of your own, `Jobs` shows no next time, and may take two days to report the job as
             overdue.
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
-            incomplete. If True, the next leader repeats the whole run.
+            incomplete. If True, the next leader repeats the whole run. After a restore of the cluster, the times that
+            had come before it may have run since the backup. If False, they are recorded as missed. If True, the latest
+            one runs.
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
         max_runtime: a run that takes more than this many seconds has failed, and `work` must end. If it has not ended 5
             seconds later, this process resigns, so that another process takes over the later runs.
