@@ -32,6 +32,7 @@ GRACE_S: Final = 20.0
 This bounds work that never checks whether it should stop. It is below the 30 s after which Kubernetes kills a process.
 """
 POLL_S: Final = 0.05
+REPORT_WAIT_S: Final = 1.0
 
 
 def _is_main_thread() -> bool:
@@ -140,6 +141,8 @@ class _Watch:
 
     def die_if_due(self) -> None:
         if self.deadline is not None and (not self.work or real_time.monotonic() >= self.deadline):
+            if self.work:
+                _report_unfinished_work()
             _die()
 
     def _watch(self, pid: int) -> None:
@@ -193,6 +196,15 @@ def _handle(*_: object) -> None:
         # With the default action, a second SIGTERM ends the process even if no Python code can run.
         _restore_default()
     _watch.stop_work()
+
+
+def _report_unfinished_work() -> None:
+    text = "raftkv: work has not ended %g s after SIGTERM, so the process exits, and its locks stay until their TTL"
+    # Log in another thread, because a blocked log handler must not keep the process alive.
+    reporter = threading.Thread(target=LOG.error, args=(text, GRACE_S), daemon=True)
+    with contextlib.suppress(RuntimeError):
+        reporter.start()
+        reporter.join(REPORT_WAIT_S)
 
 
 def _die() -> None:

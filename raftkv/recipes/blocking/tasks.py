@@ -61,7 +61,9 @@ class _Runner:
     def stop(self, withdraw: Callable[[], object]) -> None:
         """Mark the task as stopping, and leave the rest to `withdraw` in the loop thread, as a signal handler must."""
         self._task._is_stopping = True
-        self._loop_thread.schedule_release(withdraw)
+        # SIGTERM has cancelled the task already. A second cancellation would interrupt its resignation.
+        if not sigterm.received():
+            self._loop_thread.schedule_release(withdraw)
 
     def run(self) -> Any:
         self._task._user_context = copy_user_context()
