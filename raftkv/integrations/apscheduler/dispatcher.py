@@ -41,8 +41,6 @@ from raftkv import (
 from raftkv.integrations.apscheduler.states import LOG, REMEMBER_S, UNKNOWN_OUTCOMES_MAX, State
 from raftkv.integrations.apscheduler.takeover import Takeover
 from raftkv.recipes.blocking import JobGroup, JobPlan, JobRun
-from raftkv.recipes.coordination import restores
-from raftkv.recipes.coordination.timetables import MISSED_COUNT_MAX
 
 # All jobs with a date trigger share one list of run records, which has this name.
 ONE_OFF: Final = "(one-off)"
@@ -54,6 +52,9 @@ REST_FACTOR = 10
 REST_MAX_S = 0.25
 SHUTDOWN_WAIT_S: Final = 5.0
 NO_OUTCOME: Final = "its executor has reported no outcome"
+RESTORED: Final = "the cluster was restored after that time, so it may have run already"
+# The limit of `JobRun.count`.
+MISSED_COUNT_MAX: Final = 1000
 # The maximum number of claimed runs that may wait for the scheduler to start them. These runs are lost if the process
 # dies.
 CLAIMED_MAX: Final = 16
@@ -542,9 +543,9 @@ class Dispatcher:
             self._wake_scheduler()
 
     def _note_missed_in_restore(self, job_id: str, state: State, times: list[datetime]) -> None:
-        LOG.warning("Job %r is not run for %s: %s", job_id, times[-1], restores.REASON)
+        LOG.warning("Job %r is not run for %s: %s", job_id, times[-1], RESTORED)
         history = _history(job_id, state)
-        error = f"{job_id}: {restores.REASON}" if history == ONE_OFF else restores.REASON
+        error = f"{job_id}: {RESTORED}" if history == ONE_OFF else RESTORED
         count = min(len(times), MISSED_COUNT_MAX)
         self._group.note(history, JobRun("missed", times[-1].astimezone(UTC), error=error, count=count))
 
