@@ -208,6 +208,27 @@ async def test_a_group_does_not_serve_a_request_from_the_backup(virtual):
         assert await group.claim_request("job")
 
 
+@pytest.mark.usefixtures("virtual_requests")
+@pytest.mark.parametrize("down_s", [1, 20], ids=["keeps its leadership", "is elected again"])
+async def test_the_living_leader_of_a_group_learns_that_a_state_was_set_back(virtual, down_s):
+    await virtual.start()
+    async with virtual.client() as client, JobGroup(client, "g") as group:
+        await client.put(group.key("job"), "due")
+        await sleep_until(10)
+        backup = back_up(virtual)
+        due = (await group.states())["job"]
+        assert group.restore_time(due.mod_revision) is None
+        assert await group.claim("job", due.mod_revision, "done")
+        await sleep_until(20)
+
+        await restore(virtual, backup, down_s=down_s)
+        await sleep_until(100)
+        assert (await group.states())["job"] == due
+        assert group.restore_time(due.mod_revision).timestamp() - EPOCH_S == pytest.approx(20 + down_s, abs=3)
+        assert await group.claim("job", due.mod_revision, "missed")
+        assert group.restore_time((await group.states())["job"].mod_revision) is None
+
+
 NOW = datetime.fromtimestamp(EPOCH_S, UTC)
 NOW_US = EPOCH_S * 10**6
 HOUR_US = 3600 * 10**6
