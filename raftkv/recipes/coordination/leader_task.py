@@ -8,6 +8,7 @@ therefore compete in it, and `election.observe()` shows the leader.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import socket
@@ -40,9 +41,10 @@ from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
 from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S, Retention
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
-from raftkv.recipes.support.failures import OutageLog, is_outage
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
+from raftkv.recipes.support.trouble import Trouble, classify, ends_work
 from raftkv.recipes.support.worker import TryAgain, Worker
 
 T = TypeVar("T")
@@ -96,7 +98,7 @@ class CampaignPolicy:
         self.worker: Final = Worker(self._log, has_caller=True, pauses=pauses)
         # The time at which this process was elected, or None while it is a candidate.
         self._leading_since: float | None = None
-        self._outages = OutageLog(f"raftkv leader task {name!r}", clock)
+        self.trouble: Final = TroubleLog(f"raftkv leader task {name!r}")
 
     def elected(self) -> None:
         """Note that the campaign has succeeded."""
@@ -119,10 +121,15 @@ class CampaignPolicy:
         return self._leading_since is None and isinstance(error, QuotaExceeded)
 
     def _log(self, error: Exception) -> None:
-        if self._leading_since is None:
-            self._outages.add(error)
-        else:
+        if self._leading_since is not None:
             LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
+        # One interruption of the work by an outage is usually a failover, but repeated interruptions keep it idle.
+        is_failover = self._has_led_long() or (self._leading_since is not None and not self.worker.failures)
+        if not (is_failover and classify(error) is Trouble.OUTAGE):
+            self.trouble.add(error)
+
+    def _has_led_long(self) -> bool:
+        return self._leading_since is not None and self._clock() - self._leading_since > BACKOFF_RESET_S
 
     def ends_after(self, returned: Returned[T], *, is_stopping: bool) -> bool:
         """Return whether the task ends now that its work has returned. After a known loss, it campaigns again."""
@@ -133,8 +140,9 @@ class CampaignPolicy:
 
     def end_campaign(self) -> None:
         """Note that this process pauses before it campaigns again. A long leadership makes that pause short."""
-        if self._leading_since is not None and self._clock() - self._leading_since > BACKOFF_RESET_S:
+        if self._has_led_long():
             self.worker.note_progress()
+            self.trouble.note_progress()
         self._leading_since = None
 
 
@@ -188,10 +196,10 @@ async def record_end_of_leadership(
 ) -> None:
     """Record how a `LeaderTask`'s work has ended, and close `recorder`.
 
-    Unlike `record_end`, this records an error from a cluster outage as `interrupted`, and not as `failed`.
+    Unlike `record_end`, this records the error of an outage or a full cluster as `interrupted`, and not as `failed`.
     """
     try:
-        if isinstance(error, RaftkvError) and is_outage(error):
+        if error is not None and not ends_work(error, has_caller=True):
             recorder.end("interrupted", error_text(error))
             if leadership.held:
                 await recorder.save()
@@ -241,7 +249,7 @@ async def leave_before_death(client: AsyncClient, lease: int) -> None:
             await client.revoke_lease(lease, timeout=LEAVE_TIMEOUT_S)
         except RaftkvError as error:
             # Report the failure here, because the process will die without closing its client.
-            if is_outage(error):
+            if classify(error) is Trouble.OUTAGE:
                 LOG.error(
                     "raftkv: the release of lease %x was not confirmed, so it stays until its TTL: %s", lease, error
                 )
@@ -342,13 +350,18 @@ class LeaderTask(Named, Generic[T]):
         await background.stop(spare_cleanup=notice_shutdown(self._client))
 
     async def _campaign_despite_errors(self) -> None:
+        trouble = TroubleLog(f"raftkv leader task {self._name!r}")
+
         async def attempt() -> None:
             try:
                 await self._campaign_until_done()
             except Exception as error:
                 if isinstance(error, Closed) and await is_closed(self._client, self._name):
                     return
-                log_failure(error, WORK_FAILED_LOG_FORMAT, self._name)
+                if classify(error) in (Trouble.QUOTA, Trouble.DENIED):
+                    trouble.add(error)
+                else:
+                    log_failure(error, WORK_FAILED_LOG_FORMAT, self._name)
                 if not (being_cancelled() or self._is_stopping):
                     raise TryAgain from error
 
@@ -370,8 +383,8 @@ class LeaderTask(Named, Generic[T]):
         This process then resigns, and `run` returns the result of `work`.
 
         This process campaigns again if `work` returns after a known loss of the leadership, if `work` raises LockLost
-        or NotLeading, if `work` or a campaign cannot reach the cluster, or if something that `work` awaits is
-        cancelled. Cancelling `run` cancels `work` and resigns.
+        or NotLeading, if `work` or a campaign finds the cluster unreachable or full, or if something that `work` awaits
+        is cancelled. Cancelling `run` cancels `work` and resigns.
 
         Before it campaigns again, this process pauses for up to 0.1 s. The pause doubles each time, up to 5 s, and is
         reset once a leadership has lasted 10 s.
@@ -425,9 +438,12 @@ class LeaderTask(Named, Generic[T]):
         """Campaign, and call `work` as the leader. Return the result or the error with which the task must end."""
         # `_lead` adds to this list when `work` returns, because recording the run or resigning may still fail.
         results: list[Returned[T]] = []
+        waiting = contextlib.ExitStack()
         try:
             self._candidate = self._election.campaign(candidate_value(self._value))
+            waiting.enter_context(policy.trouble.reporting_outages(self._client))
             async with self._candidate as leadership:
+                waiting.close()
                 policy.elected()
                 self._leadership = leadership
                 self._times_led += 1
@@ -457,6 +473,7 @@ class LeaderTask(Named, Generic[T]):
                 raise
             LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
         finally:
+            waiting.close()
             self._leadership = None
         if results and policy.ends_after(results[0], is_stopping=is_cancelled()):
             # A failure to resign is ignored, because the lease will expire anyway.

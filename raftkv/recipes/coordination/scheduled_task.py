@@ -65,6 +65,7 @@ from raftkv.recipes.coordination.leader_task import (
     record_end,
 )
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
+from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.transactions import overwrite, write_timeout
@@ -74,8 +75,6 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule %r: the work for %s failed"
 SKIPPED_LOG_FORMAT: Final = "raftkv schedule %r: the run for %s is skipped: %s"
-# The delay before a call that got no response is retried.
-RETRY_DELAY_S: Final = 0.5
 # If the work has not ended this long after `max_runtime`, its process resigns.
 OVERRUN_GRACE_S: Final = 5.0
 # The time for which a stopping leader tries to mark a finished run as done. It outlasts a failover.
@@ -232,7 +231,8 @@ class Shift:
         self._limit: asyncio.Task[None] | None = None
         # The error to record if the current run has exceeded `max_runtime`, and otherwise None.
         self._overrun: JobFailed | None = None
-        self._worker = Worker(None, has_caller=True, pauses=Backoff(RETRY_DELAY_S, RETRY_DELAY_S))
+        self._trouble = TroubleLog(f"raftkv schedule {schedule.name!r}")
+        self._worker = Worker(self._trouble.add, has_caller=True)
         self._woken = asyncio.Event()
         self._background = BackgroundTasks(f"raftkv schedule {schedule.name!r}")
 
@@ -326,16 +326,16 @@ class Shift:
                 time = now()
                 with contextlib.suppress(*DAMAGE):
                     time = job_records.decode_time(self._request.value)
+                await self._claim_before_start(time)
                 break
             if time is None:
                 await wait_until_set(self._woken, min(SLEEP_MAX_S, self._seconds_until_next()))
             elif not await self._skip(time):
-                break
-        if not self._schedule.at_least_once:
-            request = self._request
-            done = self._ledger.done
-            self._undo = Put(request.key, request.value) if request else Put(self._keys.done, done.isoformat())
-            await self._claim(time)
+                await self._claim_before_start(time)
+                # The claim may have waited for a long time, as it does in a full cluster.
+                if not await self._skip_if_late(time):
+                    break
+        self._trouble.note_progress()
         await self._recorder.start(time, manual=self._request is not None)
         if self._schedule.at_least_once:
             # Check the leadership again, because a new leader may have begun the same run in the meantime.
@@ -343,6 +343,14 @@ class Shift:
         run = ScheduledRun(time, self._guard)
         attach(run, self._leadership, ctrl_c.Event())
         return run
+
+    async def _claim_before_start(self, time: datetime) -> None:
+        """Claim the run for `time` if the job runs at most once, and remember how to undo that."""
+        if not self._schedule.at_least_once:
+            request = self._request
+            done = self._ledger.done
+            self._undo = Put(request.key, request.value) if request else Put(self._keys.done, done.isoformat())
+            await self._claim(time)
 
     def _seconds_until_next(self) -> float:
         return max(0.0, (self._ledger.next(self._schedule.times_around) - now()).total_seconds())
@@ -462,10 +470,15 @@ class Shift:
             return True
         if missed := self._ledger.missed(schedule.times_around, time, self._recorded):
             self._recorder.add(job_records.entry_for(missed))
+        return await self._skip_if_late(time)
+
+    async def _skip_if_late(self, time: datetime) -> bool:
+        schedule = self._schedule
         lateness_s = (now() - time).total_seconds()
         if schedule.max_lateness_s is None or lateness_s <= schedule.max_lateness_s:
             return False
         await self._mark_done(time)
+        self._undo = None
         reason = f"it would have started {lateness_s:.1f} s late, and the limit is {schedule.max_lateness_s:g} s"
         LOG.warning(SKIPPED_LOG_FORMAT, schedule.name, time, reason)
         self._recorder.add(JobRun("missed", time, error=reason))

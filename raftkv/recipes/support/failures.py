@@ -11,7 +11,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -125,36 +125,3 @@ class TroubleLog:
 def is_outage(error: BaseException) -> bool:
     """Return whether the cluster was unreachable or full."""
     return classify(error) in (Trouble.OUTAGE, Trouble.NO_SPACE)
-
-
-class OutageLog:
-    """Logs that the worker with the given `title` cannot reach the cluster.
-
-    A lasting outage is logged as an error once a minute. Each message has the form `TITLE: PROBLEM: ERROR`.
-    """
-
-    def __init__(
-        self,
-        title: str,
-        clock: Callable[[], float],
-        problem: str = "cannot reach the cluster, and runs nothing meanwhile",
-    ) -> None:
-        self._text = f"{title}: {problem}"
-        self._clock = clock
-        self._failed_at = -math.inf
-        self._reported_at = -math.inf
-
-    def add(self, error: BaseException, *, is_repeat: bool = False) -> None:
-        """Note that a request has failed with `error`, and log that unless it was logged recently.
-
-        Args:
-            is_repeat: the caller knows that its previous attempt has failed too, however long ago that was.
-        """
-        now = self._clock()
-        # The first failure after a minute without failures is only a warning, because its cause may be just a failover.
-        if not is_repeat and now - self._failed_at > REPEAT_AFTER_S:
-            LOG.warning("%s: %s", self._text, error)
-        elif now - self._reported_at > REPEAT_AFTER_S:
-            self._reported_at = now
-            LOG.error("%s: %s", self._text, error)
-        self._failed_at = now

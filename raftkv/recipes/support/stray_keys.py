@@ -50,8 +50,9 @@ class StrayKeySweeper:
             self._sweep = _background.start(self._delete_stray_keys())
 
     def _stop(self) -> None:
-        for pending in filter(None, (self._timer, self._sweep)):
-            pending.cancel()
+        for pending in (self._timer, self._sweep):
+            if pending is not None:
+                pending.cancel()
 
     async def _delete_stray_keys(self) -> None:
         # The next sweep makes up for a failure, and the recipe's own calls report its cause.

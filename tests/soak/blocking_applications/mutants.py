@@ -21,7 +21,7 @@ from raftkv.common.backoff import Backoff
 from raftkv.recipes import blocking as recipes
 from raftkv.recipes.blocking.worker_pool import WorkerPool
 from raftkv.recipes.coordination.leader_task import CampaignPolicy
-from raftkv.recipes.support.failures import OutageLog
+from raftkv.recipes.support.failures import TroubleLog
 from tests.soak.nested_keys import named_lease_at_any_depth
 
 MUTANTS: dict[str, Callable[[], None]] = {}
@@ -128,7 +128,7 @@ def claims_are_not_stored() -> None:
 @mutant
 def outages_are_not_logged() -> None:
     """The recipes do not log that they cannot reach the cluster."""
-    OutageLog.add = lambda *_: None
+    TroubleLog.add = lambda *_, **__: None
 
 
 @mutant

@@ -284,7 +284,7 @@ async def test_a_refused_registration_is_reported_and_retried(store: Store, capl
             await registration.registered.wait()
         assert client.reads > before
         assert registration.failure is None
-    assert caplog.text.count("instance '1' of 'billing' cannot re-register yet: permission denied") == 1
+    assert caplog.text.count("instance '1' of 'billing' cannot re-register yet, because") == 1
 
 
 async def test_a_refused_update_changes_nothing(store: Store) -> None:

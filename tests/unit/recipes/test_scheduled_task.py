@@ -17,10 +17,12 @@ from typing import Any
 import pytest
 
 from raftkv.client import ConditionFailed, ConfigError, LockLost
+from raftkv.common.backoff import Backoff
 from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore
 from raftkv.recipes.coordination import scheduled_task
 from raftkv.recipes.coordination.owing import Ledger
 from raftkv.recipes.coordination.timetables import timetable
+from raftkv.recipes.support import worker
 from tests.support.waiting import eventually
 from tests.unit.recipes.store import CountingClient, Store, quiet
 
@@ -47,7 +49,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(scheduled_task, "now", lambda: clock.now)
     monkeypatch.setattr(scheduled_task, "SLEEP_MAX_S", 0.001)
-    monkeypatch.setattr(scheduled_task, "RETRY_DELAY_S", 0.001)
+    monkeypatch.setattr(worker, "PAUSES", Backoff(0.001, 0.001))
     return clock
 
 
