@@ -24,9 +24,9 @@ from raftkv.recipes.blocking.bridge import Bridge, Call
 from raftkv.recipes.blocking.task_lock import TaskLock
 from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S
-from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.recipes.support.trouble import ends_work
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -260,7 +260,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         this process became leader.
 
         This process campaigns again if `work` returns after a known loss of the leadership, if `work` raises LockLost
-        or NotLeading, or if `work` or a campaign cannot reach the cluster.
+        or NotLeading, or if `work` or a campaign finds the cluster unreachable or full.
 
         Raises:
             Exception: any other error raised by `work`. This process resigns first.
@@ -280,7 +280,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             return await self._runner.call(self._work, hold, hold)
         except RaftkvError as error:
             # An outage would not have ended the task, so it is no error of a task that is being stopped.
-            if is_outage(error) and self._runner.is_stopping():
+            if self._runner.is_stopping() and not ends_work(error, has_caller=True):
                 LOG.warning("raftkv leader task %r: the work was interrupted: %r", self._name, error)
                 raise asyncio.CancelledError from error
             raise

@@ -120,8 +120,3 @@ class TroubleLog:
             yield
         finally:
             timer.cancel()
-
-
-def is_outage(error: BaseException) -> bool:
-    """Return whether the cluster was unreachable or full."""
-    return classify(error) in (Trouble.OUTAGE, Trouble.NO_SPACE)
