@@ -363,7 +363,9 @@ class ScheduledTask(Named, Wrapper):
             With a `tzinfo` class of your own, `Jobs` shows no next time, and may take two days to report the job as
             overdue.
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
-            incomplete. If True, the next leader repeats the whole run.
+            incomplete. If True, the next leader repeats the whole run. After a restore of the cluster, the times that
+            had come before it may have run since the backup. If False, they are recorded as missed. If True, the latest
+            one runs.
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
         max_runtime: a run that takes more than this many seconds has failed, and `work` must end. If it has not ended 5
             seconds later, this process resigns, so that another process takes over the later runs.
