@@ -42,7 +42,7 @@ class RateLimit(Wrapper):
         burst: the bucket's capacity. Defaults to `rate`.
         timeout: seconds allowed for an update of the bucket. After a timeout, the cluster counts as unreachable until
             it responds again. Meanwhile, `allow` immediately returns `fail_open`.
-        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
+        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable or full.
         allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
             ConfigError. The stored limit does not change.
 
@@ -110,8 +110,8 @@ class RateLimit(Wrapper):
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
         Raises:
-            DeadlineExceeded: the tokens did not become available within `timeout` seconds. The code is RATE_LIMITED, or
-                NO_ANSWER if the cluster has answered no request meanwhile.
+            DeadlineExceeded: the tokens did not become available within `timeout` seconds. The code is RATE_LIMITED,
+                NO_SPACE if the cluster is full, or NO_ANSWER if the cluster has answered no request meanwhile.
             ConfigError: as in `allow`.
         """
         self._loop_thread.run(self._wrapped.acquire(cost, timeout=timeout))
