@@ -51,6 +51,11 @@ class TaskLock(BlockingLock):
         return self._notice.was_seen
 
     @property
+    def is_really_held(self) -> bool:
+        """Whether the real lock is held. Unlike `held`, this stays True while the task is stopping."""
+        return super().held
+
+    @property
     def state(self) -> LockState:
         return LockState.LOST if self.lost.is_set() else super().state
 
