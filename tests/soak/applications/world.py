@@ -112,8 +112,9 @@ class ApplicationSimulation(CheckedCluster):
         self.ledger.check_output()
         for application in self.applications:
             application.check_results()
-        # asyncio reports an exception that nobody has retrieved when it frees the task.
-        gc.collect()
+        # asyncio reports an exception that nobody has retrieved when it frees the task. The collector is disabled
+        # during a run, so all of the run's objects are still in the youngest generation.
+        gc.collect(0)
         await asyncio.sleep(0.01)
 
     async def _run_processes(self) -> None:

@@ -43,10 +43,12 @@ class Scheduler:
     def run(self, until: asyncio.Future[T], timeout_s: float = math.inf) -> T:
         """Run the scheduled events until the future is done, and return its result or raise the first failure."""
         deadline = self.now + timeout_s
-        while not (self._failures or until.done()):
-            assert self._events, "the run waits, but nothing can happen any more"
-            time, _, call, args = heapq.heappop(self._events)
-            self.now = max(self.now, time)
+        events, failures, is_done = self._events, self._failures, until.done
+        while not (failures or is_done()):
+            assert events, "the run waits, but nothing can happen any more"
+            time, _, call, args = heapq.heappop(events)
+            if time > self.now:
+                self.now = time
             call(*args)
             assert self.now <= deadline, f"the run still waits after {timeout_s} s of virtual time"
         if self._failures:
@@ -102,7 +104,7 @@ class Loop(asyncio.AbstractEventLoop):
 
     def post(self, callback: Callable[..., object], *args: Any) -> None:
         """Like `call_soon`, for callers outside this process."""
-        self.call_soon(callback, *args, context=self._context)
+        self._enqueue(_Handle(callback, args, self._context))
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Any = None) -> Any:
         handle = _Handle(callback, args, context)

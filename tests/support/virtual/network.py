@@ -241,8 +241,9 @@ class End:
         network, other, scheduler = self._network, self.other, self._network.scheduler
         link = (self.loop.name, other.loop.name)
         is_lost = link in network.loss and scheduler.random.random() < network.loss[link]
+        size_matters = network.packet_bytes_max or network.bytes_per_s
         while self._unsent and not self.is_lost_for_good:
-            size = sum(len(each) for each in self._unsent[0][1] if isinstance(each, bytes))
+            size = sum(len(each) for each in self._unsent[0][1] if isinstance(each, bytes)) if size_matters else 0
             if is_lost or link in network.dropped or size > network.packet_bytes_max.get(link, size):
                 scheduler.at(scheduler.now + timeout_s, self._send, min(120, 2 * timeout_s))
                 return
