@@ -8,6 +8,7 @@ recipes     one application for each long-running recipe, with the guarantees th
 worker      the base class of those applications, and the worker that runs one in one process
 process     a process with one client and several workers, from its start to its exit or death
 faults      what happens to nodes, connections and processes
+refusals    the operator who fills the cluster or revokes a permission, and undoes that
 judge       the rules on recovery, logs and leftovers
 ledger      the committed log, and the rule on guarded writes
 isolation   the virtual wall clock and identifiers of the recipes

@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from raftkv import RaftkvError
-from tests.soak.applications.judge import LONG_OUTAGE_S
+from tests.soak.applications.judge import LONG_OUTAGE_S, LONG_REFUSAL_S
 from tests.soak.applications.process import Machine, State
+from tests.soak.applications.refusals import Refusal
 from tests.support.virtual.cluster import Member
 
 if TYPE_CHECKING:
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 Fault = Callable[[], Coroutine[Any, Any, None]]
 FAULTY_TTLS = 8
+LONG_REFUSAL_SHARE = 0.1
 
 
 class Faults:
@@ -28,18 +30,27 @@ class Faults:
         every_kind = (
             *(self.kill_node, self.stop_node, self.freeze_node, self.isolate_node, self.lose_quorum, self.compact),
             *(self.reset_connections, self.forget_connections, self.black_hole, self.strand_calls),
-            *(self.kill_process, self.stop_process),
+            *(self.kill_process, self.stop_process, self.fill_cluster, self.revoke_permission),
         )
         self.kinds: list[Fault] = draw.sample(every_kind, draw.randint(3, len(every_kind)))
         self._long_outage_comes = draw.choices(("first", "last", "never"), weights=(2, 1, 7))[0]
+        self.long_refusal: Refusal | None = None
+        if self._long_outage_comes == "never" and draw.random() < LONG_REFUSAL_SHARE:
+            self.long_refusal = draw.choices(list(Refusal), weights=(2, 1, 1))[0]
         self._ambush_share = 0.0
         self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def need_users(self) -> bool:
+        return self.revoke_permission in self.kinds or self.long_refusal not in (None, Refusal.FULL)
 
     async def run(self) -> None:
         """Inject the faults, and return when the last has ended."""
         world, draw = self._world, self._draw
         if self._long_outage_comes == "first":
             await self._long_outage()
+        if self.long_refusal:
+            await self._long_refusal(self.long_refusal)
         self._ambush_share = draw.choice((0, 0.0005, 0.002))
         end = world.now + FAULTY_TTLS * world.ttl
         while world.now < end:
@@ -140,6 +151,30 @@ class Faults:
         if not node.is_up:
             node.start()
 
+    # Refusals
+
+    async def fill_cluster(self) -> None:
+        async with self._world.operator.refusing(Refusal.FULL):
+            await asyncio.sleep(self._duration())
+
+    async def revoke_permission(self) -> None:
+        async with self._world.operator.refusing(self._draw.choice((Refusal.READ_ONLY, Refusal.NO_ACCESS))):
+            await asyncio.sleep(self._duration())
+
+    async def _long_refusal(self, refusal: Refusal) -> None:
+        """Refuse the workers for so long that they must say why more than once. One process starts meanwhile."""
+        world = self._world
+        world.counts[f"long refusals by {refusal.value}"] += 1
+        # The cluster must be healthy otherwise, so that every report of an outage is false.
+        world.network.has_spikes = False
+        async with world.operator.refusing(refusal):
+            newcomer = self._draw.choice(world.machines)
+            await self._kill_and_start(newcomer)
+            with world.judge.forbidding_outage_reports():
+                await asyncio.sleep(LONG_REFUSAL_S)
+            world.judge.check_reports_of(refusal, newcomer.process)
+        world.network.has_spikes = True
+
     # Connections
 
     def _servers(self) -> list[Any]:
@@ -209,6 +244,11 @@ class Faults:
         await asyncio.sleep(self._world.duration(0.01, self._world.ttl))
         machine.start()
 
+    async def _kill_and_start(self, machine: Machine) -> None:
+        machine.process.kill()
+        await asyncio.sleep(0.01)
+        machine.start()
+
     async def _long_outage(self) -> None:
         """Keep all workers from the cluster for so long that each must say so. One process starts meanwhile."""
         world = self._world
@@ -216,9 +256,6 @@ class Faults:
         without_quorum = self._killed(self._draw.sample(world.members, self._draw.choice((2, 3))))
         without_network = self._dropped(world.machines, self._servers())
         async with self._draw.choice((without_quorum, without_network)):
-            machine = self._draw.choice(world.machines)
-            machine.process.kill()
-            await asyncio.sleep(0.01)
-            machine.start()
+            await self._kill_and_start(self._draw.choice(world.machines))
             await asyncio.sleep(LONG_OUTAGE_S)
             world.judge.check_complaints(world.workers)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import logging
-from typing import TYPE_CHECKING
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
@@ -13,9 +16,11 @@ from raftkv import Guard, Lease, RaftkvError
 from raftkv.client.connections import pool
 from raftkv.client.coordination.keepalive import CLIENT_CLOSED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.revocation_duty import RevocationDuty
+from tests.soak.applications.refusals import Refusal
 from tests.support.virtual.loop import Loop, running
 
 if TYPE_CHECKING:
+    from tests.soak.applications.process import Process
     from tests.soak.applications.worker import Worker
     from tests.soak.applications.world import ApplicationSimulation
 
@@ -25,6 +30,12 @@ CALM_TTLS = 3
 LONG_OUTAGE_S = 30
 ERROR_INTERVAL_S = 60
 """The manual lets a worker repeat its error about an outage only "once a minute"."""
+LONG_REFUSAL_S = 80
+REPORT_AGE_MAX_S = 70
+"""At the end of a long refusal, a worker's last error may be this old. So the error at its beginning does not count."""
+ERRORS_IN_A_MINUTE_MAX = 3
+"""One worker may report a refusal this often, because its function and its recipe can each meet it."""
+OUTAGE_WORDS = re.compile("cannot reach the cluster|(does|did) not (respond|answer)|unreachable|ConnectionError")
 POLL_S = 0.1
 RELEASED_REASON = "it was revoked"
 WANTED_ENDS = (RELEASED_REASON, CLIENT_CLOSED_REASON)
@@ -36,6 +47,13 @@ class Rule(enum.StrEnum):
     SAFETY = "safety"
     LOGS = "truthful logs"
     LEFTOVERS = "no leftovers"
+
+
+class Report(NamedTuple):
+    """An error that was logged or raised."""
+
+    at: float
+    text: str
 
 
 class Phase(enum.Enum):
@@ -62,6 +80,7 @@ class Judge:
         self._leases: dict[int, Lease] = {}
         self._trouble_at = 0.0
         self._trouble = (Rule.RECOVERY, "")
+        self._forbids_outage_reports = False
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
         """Begin to observe. Standbys and registrations replace a lost lease without telling their workers."""
@@ -125,6 +144,9 @@ class Judge:
     def _on_record(self, record: logging.LogRecord) -> None:
         loop = running()
         text = record.getMessage()
+        error = record.exc_info[1] if record.exc_info else None
+        full_text = f"{text} ({error!r})" if error else text
+        self.check_cause(f"{loop.name} logged: {full_text}")
         if record.levelno < logging.ERROR:
             # A node pings only after a minute of silence, so it drops a forgotten connection long after that fault.
             if any(f"{peer} was dropped: no answer to a ping" in text for peer in self._world.network.forgotten_peers):
@@ -133,22 +155,56 @@ class Judge:
             self._postpone_calm(Rule.RECOVERY, f"{loop.name} logged the warning: {text}")
             return
         self._world.counts["logged errors"] += not loop.is_dead
-        error = record.exc_info[1] if record.exc_info else None
         # A `ShardedTask` reports an outage as a `ConnectionError`.
         is_explained = error is None or isinstance(error, (RaftkvError, ConnectionError, *self._world.own_errors))
         self.require(is_explained, Rule.LEFTOVERS, f"a task of {loop.name} has crashed: {text}: {error!r}")
         self.note_trouble(Rule.LOGS, f"{loop.name} logged the error: {text} ({error!r})")
-        for worker in self._world.workers:
-            if worker.process.loop is loop and worker.application.name in text:
-                worker.logged_error_at = self._world.now
+        for process in self._world.processes:
+            if process.loop is loop and not loop.is_dead:
+                process.logged_errors.append(Report(self._world.now, full_text))
+
+    def check_cause(self, report: str) -> None:
+        """Require that a log message or a raised error does not call a refusal an outage."""
+        if OUTAGE_WORDS.search(report):
+            is_false = self._forbids_outage_reports or any(each.is_named_in(report) for each in Refusal)
+            self.require(not is_false, Rule.LOGS, f"a refusal is reported as an outage: {report}")
+
+    @contextlib.contextmanager
+    def forbidding_outage_reports(self) -> Iterator[None]:
+        self._forbids_outage_reports = True
+        yield
+        self._forbids_outage_reports = False
+
+    def check_reports_of(self, refusal: Refusal, newcomer: Process) -> None:
+        """Require that the work which `refusal` has held up for `LONG_REFUSAL_S` names it about once a minute.
+
+        `newcomer` is the process that has started during the refusal.
+        """
+        now = self._world.now
+
+        def has_reported(worker: Worker) -> bool:
+            reports = (*worker.raised_errors, *worker.logged_errors)
+            return any(each.at > now - REPORT_AGE_MAX_S and refusal.is_named_in(each.text) for each in reports)
+
+        for application in self._world.applications:
+            workers = [each for each in self._world.workers if each.application is application]
+            for group in application.held_up_by(refusal, workers, newcomer):
+                problem = f"{group[0].name} has not named {refusal.value} in an error for {REPORT_AGE_MAX_S} s"
+                self.require(any(map(has_reported, group)), Rule.LOGS, problem)
+            # A program that starts its recipe again after each error also gets a new log each time.
+            for worker in [each for each in workers if not each.raised_errors]:
+                recent = [each.text for each in worker.logged_errors if each.at > now - ERROR_INTERVAL_S]
+                problem = f"{worker.name} has logged {len(recent)} errors in a minute: {recent[-2:]}"
+                self.require(len(recent) <= ERRORS_IN_A_MINUTE_MAX, Rule.LOGS, problem)
 
     def check_complaints(self, workers: list[Worker]) -> None:
         """Require an error from each of these workers, which have been without a cluster for `LONG_OUTAGE_S`."""
         now = self._world.now
         for worker in workers:
-            has_complained = worker.raised_at > now - LONG_OUTAGE_S or worker.logged_error_at > now - ERROR_INTERVAL_S
+            has_raised = any(each.at > now - LONG_OUTAGE_S for each in worker.raised_errors)
+            has_logged = any(each.at > now - ERROR_INTERVAL_S for each in worker.logged_errors)
             problem = f"{worker.name} has not reported an outage of {LONG_OUTAGE_S} s"
-            self.require(has_complained or worker.may_be_silent, Rule.LOGS, problem)
+            self.require(has_raised or has_logged or worker.may_be_silent, Rule.LOGS, problem)
 
     async def wait_for_calm(self) -> None:
         """Wait until there has been no trouble for three TTLs, and every application has worked off its backlog."""

@@ -7,7 +7,8 @@ import enum
 from typing import TYPE_CHECKING, Any
 
 from raftkv import AsyncClient
-from tests.soak.applications.judge import RECOVERY_S, Phase, Rule
+from tests.soak.applications.judge import RECOVERY_S, Phase, Report, Rule
+from tests.soak.applications.refusals import WORKERS
 from tests.soak.applications.worker import Application, Worker
 from tests.support.virtual import proxy
 from tests.support.virtual.loop import Loop
@@ -79,6 +80,7 @@ class Process:
         self.loop = _BusyLoop(machine)
         self.ended = asyncio.Event()
         self.workers: list[Worker] = []
+        self.logged_errors: list[Report] = []
         self.side_tasks: list[asyncio.Task[None]] = []  # which the workers have started
         self._exit = world.random.choice(list(Exit))
         self._is_stop_wanted = asyncio.Event()
@@ -89,9 +91,10 @@ class Process:
         draw = self._world.random
         # The client's own retries hide most faults from the recipes unless its timeout is short.
         timeout = draw.choice((1, 5))
+        login = WORKERS if self._world.has_users else {}
         if self._machine.is_behind_proxy:
-            return AsyncClient(proxy.ADDRESS, timeout=timeout)
-        return self._world.client(timeout=timeout, routing=draw.choice((None, None, "any")))
+            return AsyncClient(proxy.ADDRESS, timeout=timeout, **login)
+        return self._world.client(timeout=timeout, routing=draw.choice((None, None, "any")), **login)
 
     async def _run(self) -> None:
         async with self._new_client() as client:

@@ -10,9 +10,10 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raftkv import AsyncClient, Closed, Guard, LockLost, OutcomeUnknown, RaftkvError, Unavailable
-from tests.soak.applications.judge import Phase, Rule
+from raftkv import AsyncClient, Closed, Guard, LockLost, OutcomeUnknown, PermissionDenied, RaftkvError, Unavailable
+from tests.soak.applications.judge import Phase, Report, Rule
 from tests.soak.applications.ledger import OUTPUT, output_value
+from tests.soak.applications.refusals import Refusal
 from tests.soak.services.ledger import Holder
 
 if TYPE_CHECKING:
@@ -46,7 +47,10 @@ class Application(abc.ABC):
     has_guarding_blocks = True
     """Whether the recipe's block guards the writes that omit `guards`."""
     errors: Errors = ()
-    """The errors with which the manual lets a fault end `run`. Any other error fails the seed."""
+    """The errors with which the manual lets a fault end `run`. Any other error fails the seed.
+
+    After a revocation, `PermissionDenied` is allowed too, except in `Worker.surviving_denials`.
+    """
 
     def __init__(self, world: ApplicationSimulation, name: str) -> None:
         self.world = world
@@ -67,6 +71,15 @@ class Application(abc.ABC):
     def backlog(self, before: float) -> list[str]:
         """Return the unfinished input that was accepted before that time."""
         return []
+
+    def held_up_by(self, refusal: Refusal, workers: list[Worker], newcomer: Process) -> list[list[Worker]]:
+        """Return the groups of `workers` in each of which at least one must report a long refusal.
+
+        Without the permission to write, no lease lasts. In a full cluster, a standby that has its place in line lacks
+        nothing, but a worker of `newcomer`, which has started meanwhile, cannot get a place.
+        """
+        alone = [[each] for each in workers if refusal is not Refusal.FULL or each.process is newcomer]
+        return [*alone, workers]
 
     def check_results(self) -> None:  # noqa: B027 - most applications only make guarded writes
         """Check the results at the end of the run."""
@@ -94,9 +107,17 @@ class Worker:
         self.omits_guards = self.world.random.random() < 0.5 and application.has_guarding_blocks
         self.is_stopping = False
         self.worked_at = -math.inf
-        self.raised_at = -math.inf
-        self.logged_error_at = -math.inf
+        self.raised_errors: list[Report] = []
         self.may_be_silent = False
+
+    @property
+    def logged_errors(self) -> list[Report]:
+        """The errors of this worker's process that name its application."""
+        return [each for each in self.process.logged_errors if self.application.name in each.text]
+
+    @property
+    def _denials(self) -> Errors:
+        return (PermissionDenied,) if self.world.operator.has_revoked else ()
 
     def stop(self) -> None:
         if not self.is_stopping:
@@ -118,10 +139,11 @@ class Worker:
                 pass
             except RaftkvError as error:
                 # A stop can also end the step with the error of a closed client, or with that of a cleanup.
-                if not isinstance(error, (*errors, Closed, *OUTAGE) if self.is_stopping else errors):
+                if not isinstance(error, (*errors, *self._denials, *((Closed, *OUTAGE) if self.is_stopping else ()))):
                     raise
                 if not self.is_stopping:
-                    self.raised_at = self.world.now
+                    self.raised_errors.append(Report(self.world.now, repr(error)))
+                    self.world.judge.check_cause(f"{self.name} raised {error!r}")
                     self.world.judge.note_trouble(Rule.RECOVERY, f"{self.name} raised {error!r}")
                     await asyncio.sleep(1)
 
@@ -148,6 +170,15 @@ class Worker:
             raise
         finally:
             self.may_be_silent = False
+
+    @contextlib.contextmanager
+    def surviving_denials(self) -> Iterator[None]:
+        """Fail the run if a missing permission ends the block."""
+        try:
+            yield
+        except PermissionDenied as error:
+            self.world.judge.require(self.is_stopping, Rule.RECOVERY, f"{self.name} gave up after {error!r}")
+            raise
 
     def note_work(self, part: str = "its work", at: float | None = None) -> None:
         """Record that this worker has done its job, now or with the input that was written at the time `at`."""
@@ -215,7 +246,7 @@ class Worker:
                 revision = (await self.client.put(f"late/{self.application.name}", "")).revision
         except LockLost:
             world.counts["late writes refused after a loss"] += 1
-        except (Closed, *OUTAGE) as error:
+        except (Closed, *OUTAGE, *self._denials) as error:
             if not self.is_stopping:
                 world.judge.note_trouble(Rule.RECOVERY, f"a task of {self.name} raised {error!r}")
         else:

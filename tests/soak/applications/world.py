@@ -15,6 +15,7 @@ from tests.soak.applications.judge import Judge, Phase, Rule
 from tests.soak.applications.ledger import ApplicationLedger
 from tests.soak.applications.process import Machine, Process, State
 from tests.soak.applications.recipes import APPLICATIONS
+from tests.soak.applications.refusals import ROOT, Operator
 from tests.soak.applications.worker import Application, Mistake, Worker
 from tests.soak.services.checked_cluster import CheckedCluster
 from tests.support.virtual.proxy import BalancingProxy
@@ -29,7 +30,7 @@ class ApplicationSimulation(CheckedCluster):
     ledger: ApplicationLedger
     proxy: BalancingProxy
     feeder: AsyncClient
-    """The client that gives the applications their input. Only the faults of nodes affect it."""
+    """The client that gives the applications their input. It is root, and no fault of a connection affects it."""
     own_errors = (Mistake,)
 
     def __init__(self, seed: int) -> None:
@@ -40,6 +41,8 @@ class ApplicationSimulation(CheckedCluster):
         self.has_faults = draw.random() < 0.85
         self.phase = Phase.FAULTS if self.has_faults else Phase.DEPLOYMENTS
         self.faults = Faults(self)
+        self.operator = Operator(self)
+        self.has_users = self.has_faults and self.faults.need_users
         self.streams_max = draw.choice((8, 20, 100))
         kinds = draw.sample(APPLICATIONS, draw.choice((2, 4, 6, 6)))
         self.applications = [kind(self, f"{kind.__name__}-{number}") for number, kind in enumerate(kinds)]
@@ -48,6 +51,7 @@ class ApplicationSimulation(CheckedCluster):
         self.settings |= {
             "ttl": self.ttl,
             "faults": [each.__name__ for each in self.faults.kinds if self.has_faults],
+            "long refusal": self.faults.long_refusal if self.has_faults else None,
             "machines": {each.name: [one.name for one in each.applications] for each in self.machines},
             "behind the proxy": [each.name for each in self.machines if each.is_behind_proxy],
             "streams_max": self.streams_max,
@@ -99,8 +103,12 @@ class ApplicationSimulation(CheckedCluster):
         self._enter(self.phase)
         await self.start(3)
         self.proxy = BalancingProxy(self, self.streams_max)
-        async with self.client() as self.feeder:
+        if self.has_users:
+            async with self.client() as client:
+                await self.operator.enable_authentication(client)
+        async with self.client(**(ROOT if self.has_users else {})) as self.feeder:
             feeders = [self.loop.spawn(self._feed(each)) for each in self.applications]
+            feeders.append(self.loop.spawn(self.operator.run(self.feeder)))
             try:
                 await self._run_processes()
             finally:

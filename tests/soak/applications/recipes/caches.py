@@ -6,14 +6,17 @@ import asyncio
 import itertools
 import json
 import math
+import re
 from typing import TYPE_CHECKING, Any
 
 from raftkv import AsyncClient
 from raftkv.recipes import Cache, KeyCache
 from tests.soak.applications.recipes.views import POLL_S, View
+from tests.soak.applications.refusals import Refusal
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
+    from tests.soak.applications.process import Process
     from tests.soak.applications.world import ApplicationSimulation
 
 
@@ -76,6 +79,8 @@ class BufferedWrites(Application):
         self._serials = itertools.count()
         # A cache that has closed without an error must have stored the last value of its key.
         self._last_values: dict[str, int] = {}
+        # A cache whose `close` was cancelled has nobody to raise an error to. It must store that value, or log an error.
+        self._cancelled: dict[str, tuple[int, Process]] = {}
 
     async def run(self, worker: Worker) -> None:
         key = f"{self.name}/{next(self._serials)}"
@@ -83,16 +88,37 @@ class BufferedWrites(Application):
         cache = KeyCache(worker.client, f"{self.name}/", write_behind=0.2)
         try:
             while True:
-                await cache.put(key, str(len(written_at)))
+                with worker.surviving_denials():
+                    await cache.put(key, str(len(written_at)))
                 written_at.append(self.world.now)
                 await asyncio.sleep(self.draw.uniform(0, POLL_S))
-                if (item := self.ledger.item(key)) is not None:
-                    worker.note_work(at=written_at[int(item.value)])
+                # The next write would make up for a dropped one. A worker that waits instead never recovers from it.
+                if self.world.operator.in_force and self.draw.random() < 0.3:
+                    while self._stored(key) < len(written_at) - 1:  # noqa: ASYNC110 - in virtual time
+                        await asyncio.sleep(POLL_S)
+                if (number := self._stored(key)) >= 0:
+                    worker.note_work(at=written_at[number])
         finally:
-            await cache.close()
+            try:
+                await cache.close()
+            except asyncio.CancelledError:
+                if not worker.process.loop.is_dead:
+                    self._cancelled[key] = (len(written_at) - 1, worker.process)
+                raise
             self._last_values[key] = len(written_at) - 1
+
+    def _stored(self, key: str) -> int:
+        item = self.ledger.item(key)
+        return int(item.value) if item else -1
+
+    def held_up_by(self, refusal: Refusal, workers: list[Worker], newcomer: Process) -> list[list[Worker]]:
+        return [[each] for each in workers]
 
     def check_results(self) -> None:
         for key, number in self._last_values.items():
-            item = self.ledger.item(key)
-            self.require(number == (int(item.value) if item else -1), f"{key} has lost the write of {number}")
+            self.require(number == self._stored(key), f"{key} has lost the write of {number}")
+        for key, (number, process) in self._cancelled.items():
+            is_reported = process.loop.is_dead or any(
+                re.search(r"writes?\b.* lost", each.text) for each in process.logged_errors
+            )
+            self.require(number == self._stored(key) or is_reported, f"{key} has lost the write of {number} in silence")

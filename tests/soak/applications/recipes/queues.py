@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING
 from raftkv import AsyncClient, Closed, DeadlineExceeded, LockLost, LockTimeout, OutcomeUnknown, Put
 from raftkv.recipes import Queue
 from tests.soak.applications.judge import Phase
+from tests.soak.applications.refusals import Refusal
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
+    from tests.soak.applications.process import Process
     from tests.soak.applications.world import ApplicationSimulation
 
 BACKLOG_MAX = 2
@@ -49,6 +51,10 @@ class Consumers(Application):
 
     def backlog(self, before: float) -> list[str]:
         return [text for text in self.stored() if self._accepted_at.get(text, 0) < before]
+
+    def held_up_by(self, refusal: Refusal, workers: list[Worker], newcomer: Process) -> list[list[Worker]]:
+        # No item can be added to the queue of a full cluster, and waiting for an item is no trouble.
+        return [] if refusal is Refusal.FULL and not self.stored() else [workers]
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 from raftkv import AsyncClient, Put
 from raftkv.recipes import Saga, Step, StepAttempt, StepRefused
 from raftkv.recipes.workflows.saga.state import SagaState, from_json
+from tests.soak.applications.refusals import Refusal
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 from tests.support.virtual.cluster import EPOCH_S
 
 if TYPE_CHECKING:
+    from tests.soak.applications.process import Process
     from tests.soak.applications.world import ApplicationSimulation
 
 BACKLOG_MAX = 2
@@ -80,6 +82,12 @@ class Orders(Application):
     def backlog(self, before: float) -> list[str]:
         states = self._states()
         return [f"saga {id}" for id in self._unfinished() if states[id].history[0].time < EPOCH_S + before]
+
+    def held_up_by(self, refusal: Refusal, workers: list[Worker], newcomer: Process) -> list[list[Worker]]:
+        if refusal is Refusal.NO_ACCESS:
+            return [[each] for each in workers]
+        # A worker writes only when there is a saga to run.
+        return [workers] if self._unfinished() else []
 
     def check_results(self) -> None:
         states = self._states()

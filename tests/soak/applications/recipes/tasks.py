@@ -20,8 +20,9 @@ class Task(Application):
     async def run_task(self, worker: Worker, task: Any) -> None:
         """Run the task in the background or with `run`, whichever this worker always does. Only a stop may end it."""
         if worker.prefers_blocks:
-            async with task:
-                await asyncio.Event().wait()
+            with worker.surviving_denials():
+                async with task:
+                    await asyncio.Event().wait()
         await task.run()
         self.world.judge.require(worker.is_stopping, Rule.RECOVERY, f"`run` has returned in {worker.name}")
 

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING
 
 from raftkv import AsyncClient, Branches, Compacted, Delete, Key, LockLost, Put
 from raftkv.recipes import FollowedKeys, LiveSettings, Registry, follow
+from tests.soak.applications.refusals import Refusal
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
+    from tests.soak.applications.process import Process
     from tests.soak.applications.world import ApplicationSimulation
 
 POLL_S = 0.5
@@ -43,6 +45,10 @@ class Services(Application):
                 if registration.instance.id in stored and listed == stored:
                     worker.note_work()
 
+    def held_up_by(self, refusal: Refusal, workers: list[Worker], newcomer: Process) -> list[list[Worker]]:
+        # A registration that exists needs no more space.
+        return [[each] for each in workers if refusal is not Refusal.FULL or each.process is newcomer]
+
 
 @dataclass
 class Version:
@@ -71,6 +77,9 @@ class View(Application):
         mark = Put(self.odd_key, "") if number % 2 else Delete(self.odd_key)
         await client.commit(Branches(when=(Key(self.key).version == number - 1,), then=(put, mark)))
 
+    def held_up_by(self, refusal: Refusal, workers: list[Worker], newcomer: Process) -> list[list[Worker]]:
+        return [[each] for each in workers if refusal is Refusal.NO_ACCESS]
+
     def see(self, worker: Worker, number: int, previous: int) -> int:
         self.require(number >= previous, f"{worker.name} saw the value {number} after {previous}")
         worker.note_work(at=self.written_at[number])
@@ -88,6 +97,7 @@ class Settings(View):
                 if settings.error is None and not worker.may_be_silent:
                     # web.md: "During an outage, the last settings stay in effect."
                     stack.enter_context(worker.waiting_out_outages())
+                    stack.enter_context(worker.surviving_denials())
                 await asyncio.sleep(POLL_S)
 
 
