@@ -37,6 +37,7 @@ class Faults:
         self.long_refusal: Refusal | None = None
         if self._long_outage_comes == "never" and draw.random() < LONG_REFUSAL_SHARE:
             self.long_refusal = draw.choices(list(Refusal), weights=(2, 1, 1))[0]
+            self.kinds = []
         self._ambush_share = 0.0
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -47,10 +48,12 @@ class Faults:
     async def run(self) -> None:
         """Inject the faults, and return when the last has ended."""
         world, draw = self._world, self._draw
+        if self.long_refusal:
+            # No fault follows, because the restart of a process would revive the work that the refusal has ended.
+            await self._long_refusal(self.long_refusal)
+            return
         if self._long_outage_comes == "first":
             await self._long_outage()
-        if self.long_refusal:
-            await self._long_refusal(self.long_refusal)
         self._ambush_share = draw.choice((0, 0.0005, 0.002))
         end = world.now + FAULTY_TTLS * world.ttl
         while world.now < end:

@@ -79,7 +79,7 @@ class BufferedWrites(Application):
         self._serials = itertools.count()
         # A cache that has closed without an error must have stored the last value of its key.
         self._last_values: dict[str, int] = {}
-        # A cache whose `close` was cancelled has nobody to raise an error to. It must store that value, or log an error.
+        # A cache whose `close` was cancelled cannot raise an error. It must store that value, or log an error.
         self._cancelled: dict[str, tuple[int, Process]] = {}
 
     async def run(self, worker: Worker) -> None:
