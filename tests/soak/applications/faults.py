@@ -167,7 +167,7 @@ class Faults:
     async def _long_refusal(self, refusal: Refusal) -> None:
         """Refuse the workers for so long that they must say why more than once. One process starts meanwhile."""
         world = self._world
-        world.counts[f"long refusals by {refusal.value}"] += 1
+        world.counts["long refusals"] += 1
         # The cluster must be healthy otherwise, so that every report of an outage is false.
         world.network.has_spikes = False
         async with world.operator.refusing(refusal):
