@@ -6,8 +6,8 @@ applications' processes in an orderly way. `run(seed)` does the same in one call
 event has occurred.
 
 A run raises `SeedFailed` if it breaks one of four rules: "recovery" (all workers work again after the faults), "safety"
-(the guarantees of the recipes), "truthful logs" (errors are logged in an outage, and only then), and "no leftovers" (no
-task or lease outlives its client).
+(the guarantees of the recipes), "truthful logs" (errors are logged in trouble, only then, and with its real cause), and
+"no leftovers" (no task or lease outlives its client).
 """
 
 import gc
@@ -24,10 +24,11 @@ from tests.support.mutants import find_by_seed
 
 pytestmark = pytest.mark.timeout(600)
 
-GATE_SEEDS = (8, 74, 114, 392)
+GATE_SEEDS = (24, 62, 140, 468)
 FAULTS = (
     *("kill node", "stop node", "freeze node", "isolate node", "lose quorum", "compact", "long outages"),
     *("reset connections", "forget connections", "black hole", "strand calls"),
+    *("fill cluster", "revoke permission", "long refusals"),
     *("stalls", "ambushes", "killed processes", "stopped processes"),
 )
 EVENTS = (
@@ -43,8 +44,8 @@ def test_a_seed_passes(seed):
     run(seed)
 
 
-def test_the_seeds_of_the_gate_run_every_application_and_both_kinds_of_run():
-    """Together, the seeds have every application, a run with faults and a run without.
+def test_the_seeds_of_the_gate_run_every_application_and_every_kind_of_run():
+    """Together, the seeds have every application, a run without faults, one with a long refusal, and one with users.
 
     If this test fails after an application was added, choose other seeds.
     """
@@ -52,6 +53,8 @@ def test_the_seeds_of_the_gate_run_every_application_and_both_kinds_of_run():
 
     assert {type(application) for world in worlds for application in world.applications} == set(APPLICATIONS)
     assert {world.has_faults for world in worlds} == {True, False}
+    assert any(world.has_faults and world.faults.long_refusal for world in worlds)
+    assert any(world.has_users for world in worlds)
 
 
 @pytest.mark.full
