@@ -168,15 +168,11 @@ class Faults:
         """Refuse the workers for so long that they must say why more than once. One process starts meanwhile."""
         world = self._world
         world.counts["long refusals"] += 1
-        # The cluster must be healthy otherwise, so that every report of an outage is false.
-        world.network.has_spikes = False
         async with world.operator.refusing(refusal):
             newcomer = self._draw.choice(world.machines)
             await self._kill_and_start(newcomer)
-            with world.judge.forbidding_outage_reports():
-                await asyncio.sleep(LONG_REFUSAL_S)
+            await asyncio.sleep(LONG_REFUSAL_S)
             world.judge.check_reports_of(refusal, newcomer.process)
-        world.network.has_spikes = True
 
     # Connections
 

@@ -57,6 +57,6 @@ def isolated() -> Iterator[pytest.MonkeyPatch]:
 
         # Killing a process unwinds its tasks, which then warn of things that a dead process would never report.
         stack.enter_context(warnings.catch_warnings())
-        warnings.filterwarnings("ignore", "coroutine .* was never awaited|raftkv cache: .* buffered writes are lost")
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         stack.callback(gc.collect)
         yield patch

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import enum
 import logging
 import re
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
@@ -80,7 +78,6 @@ class Judge:
         self._leases: dict[int, Lease] = {}
         self._trouble_at = 0.0
         self._trouble = (Rule.RECOVERY, "")
-        self._forbids_outage_reports = False
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
         """Begin to observe. Standbys and registrations replace a lost lease without telling their workers."""
@@ -166,14 +163,9 @@ class Judge:
     def check_cause(self, report: str) -> None:
         """Require that a log message or a raised error does not call a refusal an outage."""
         if OUTAGE_WORDS.search(report):
-            is_false = self._forbids_outage_reports or any(each.is_named_in(report) for each in Refusal)
+            # A run with a long refusal has no outage at all.
+            is_false = self._world.faults.long_refusal or any(each.is_named_in(report) for each in Refusal)
             self.require(not is_false, Rule.LOGS, f"a refusal is reported as an outage: {report}")
-
-    @contextlib.contextmanager
-    def forbidding_outage_reports(self) -> Iterator[None]:
-        self._forbids_outage_reports = True
-        yield
-        self._forbids_outage_reports = False
 
     def check_reports_of(self, refusal: Refusal, newcomer: Process) -> None:
         """Require that the work which `refusal` has held up for `LONG_REFUSAL_S` names it about once a minute.

@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import enum
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv import Alarm, AsyncClient, InvalidRequest, OutcomeUnknown, Unavailable
@@ -48,13 +49,18 @@ class Operator:
         """Whether the workers have lacked their permission at any time."""
 
     async def enable_authentication(self, client: AsyncClient) -> None:
-        for login in (ROOT, WORKERS):
-            await client.auth.add_user(login["user"], login["password"])
-        await client.auth.add_role(ROLE)
-        await client.auth.grant_permission(ROLE, "readwrite", *KEYS)
-        await client.auth.grant_role(ROOT["user"], "root")
-        await client.auth.grant_role(WORKERS["user"], ROLE)
-        await client.auth.enable()
+        """Create the users and the workers' role. `client` must have root's credentials."""
+        auth = client.auth
+        for change in (
+            *(partial(auth.add_user, each["user"], each["password"]) for each in (ROOT, WORKERS)),
+            partial(auth.add_role, ROLE),
+            partial(auth.grant_permission, ROLE, "readwrite", *KEYS),
+            partial(auth.grant_role, ROOT["user"], "root"),
+            partial(auth.grant_role, WORKERS["user"], ROLE),
+            auth.enable,
+        ):
+            while not await _attempt(change()):  # noqa: ASYNC110 - in virtual time
+                await asyncio.sleep(POLL_S)
 
     @property
     def in_force(self) -> set[Refusal]:
@@ -89,8 +95,7 @@ class Operator:
 
     async def run(self, client: AsyncClient) -> None:
         while True:
-            with contextlib.suppress(Unavailable, OutcomeUnknown):
-                await self._make_one_change(client)
+            await _attempt(self._make_one_change(client))
             await asyncio.sleep(POLL_S)
 
     async def _make_one_change(self, client: AsyncClient) -> None:
@@ -100,11 +105,19 @@ class Operator:
             alarm = Alarm(0, "NOSPACE")
             await (client.maintenance.arm(alarm) if Refusal.FULL in due else client.maintenance.disarm([alarm]))
         elif Refusal.NO_ACCESS in wrong & due:
-            try:
-                await client.auth.revoke_permission(ROLE, *KEYS)
-            except InvalidRequest as error:
-                # An earlier call with an unknown outcome has revoked the permission meanwhile.
-                if error.code != "PERMISSION_NOT_GRANTED":
-                    raise
+            await client.auth.revoke_permission(ROLE, *KEYS)
         elif wrong:
             await client.auth.grant_permission(ROLE, "read" if Refusal.READ_ONLY in due else "readwrite", *KEYS)
+
+
+async def _attempt(change: Awaitable[None]) -> bool:
+    """Await a change, and return whether it is certain to have been made."""
+    try:
+        await change
+    except Unavailable, OutcomeUnknown:
+        return False
+    except InvalidRequest as error:
+        # These errors mean that an earlier attempt with an unknown outcome has made the change.
+        if error.code not in ("USER_EXISTS", "ROLE_EXISTS", "PERMISSION_NOT_GRANTED"):
+            raise
+    return True

@@ -103,10 +103,9 @@ class ApplicationSimulation(CheckedCluster):
         self._enter(self.phase)
         await self.start(3)
         self.proxy = BalancingProxy(self, self.streams_max)
-        if self.has_users:
-            async with self.client() as client:
-                await self.operator.enable_authentication(client)
         async with self.client(**(ROOT if self.has_users else {})) as self.feeder:
+            if self.has_users:
+                await self.operator.enable_authentication(self.feeder)
             feeders = [self.loop.spawn(self._feed(each)) for each in self.applications]
             feeders.append(self.loop.spawn(self.operator.run(self.feeder)))
             try:
@@ -140,7 +139,7 @@ class ApplicationSimulation(CheckedCluster):
     def _enter(self, phase: Phase) -> None:
         self.phase = phase
         # A spike in the network's delay can depose a leader, so it counts as a fault.
-        self.network.has_spikes = phase is Phase.FAULTS
+        self.network.has_spikes = phase is Phase.FAULTS and not self.faults.long_refusal
         self.scheduler.note("PHASE", phase)
 
     async def _feed(self, application: Application) -> None:
