@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, Branches, LockLost
+from raftkv import AsyncClient, Branches, LockLost, QuotaExceeded, Unauthenticated
 from raftkv.client.connections.overflow import Overflow
 from raftkv.client.coordination import guarded_writes, queue_keys
 from raftkv.client.coordination.acquisition import Acquisition
@@ -24,11 +24,13 @@ from raftkv.client.coordination.open_blocks import OpenBlock
 from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.common import lock_keys
 from raftkv.recipes import LeaderTask, Semaphore
+from raftkv.recipes.caches import base_cache
 from raftkv.recipes.coordination import following, leader_task, queue, queue_line, registry
 from raftkv.recipes.coordination.scheduled_task import Shift
-from raftkv.recipes.support import ownership, shared_leases
+from raftkv.recipes.support import failures, ownership, shared_leases
 from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.ownership import Ownership
+from raftkv.recipes.support.trouble import RULES, Trouble
 from raftkv.recipes.workflows.saga import saga
 from tests.soak.nested_keys import named_lease_at_any_depth
 
@@ -97,6 +99,11 @@ def a_worker_forgets_a_saga_that_it_could_not_claim(patch: pytest.MonkeyPatch) -
         await resume(self, id, SimpleNamespace(ignore=backlog.ignore, refresh=lambda id: None), *arguments)
 
     patch.setattr(saga.Saga, "_resume", resume_without_refresh)
+
+
+def a_write_behind_cache_drops_a_denied_write(patch: pytest.MonkeyPatch) -> None:
+    """A write-behind cache drops an accepted write if its permission is missing, instead of retrying the write."""
+    patch.setattr(base_cache, "TRANSIENT_REJECTIONS", (QuotaExceeded, Unauthenticated))
 
 
 # Safety
@@ -214,6 +221,16 @@ def a_saga_worker_logs_no_outage(patch: pytest.MonkeyPatch) -> None:
 def a_lost_registration_logs_no_error(patch: pytest.MonkeyPatch) -> None:
     """The registry does not log that it cannot register an instance again."""
     patch.setattr(registry, "TroubleLog", SilentTroubleLog)
+
+
+def a_full_cluster_is_called_an_outage(patch: pytest.MonkeyPatch) -> None:
+    """The recipes log that they cannot reach a cluster that has the NOSPACE alarm."""
+    patch.setitem(RULES, Trouble.NO_SPACE, RULES[Trouble.OUTAGE])
+
+
+def lasting_trouble_is_logged_only_once(patch: pytest.MonkeyPatch) -> None:
+    """The recipes log an error when trouble begins, and never repeat it."""
+    patch.setattr(failures, "REPEAT_AFTER_S", 1e9)
 
 
 def an_orderly_exit_is_logged_as_a_loss(patch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from collections import Counter
 import pytest
 
 from tests.soak.applications import mutants, run
-from tests.soak.applications.recipes import APPLICATIONS, locks, queues, sagas, tasks, views
+from tests.soak.applications.recipes import APPLICATIONS, caches, locks, queues, sagas, tasks, views
 from tests.soak.applications.world import ApplicationSimulation
 from tests.soak.services.replay import output_of_another_process
 from tests.support.mutants import find_by_seed
@@ -93,6 +93,7 @@ MUTANTS = (
     (mutants.a_lock_waits_for_nested_keys, locks.NestedLocks, 5, "recovery"),
     (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, None, 40, "recovery"),
     (mutants.a_worker_forgets_a_saga_that_it_could_not_claim, sagas.Orders, 11, "recovery"),
+    (mutants.a_write_behind_cache_drops_a_denied_write, caches.BufferedWrites, 217, "BufferedWrites"),
     (mutants.follow_keeps_the_keys_that_were_deleted_before_a_compaction, views.Follower, 34, "do not go with"),
     (mutants.a_waiting_take_raises_when_its_lease_ends, queues.Claims, 6, "a consumer without an item got LockLost"),
     (mutants.consumers_behind_a_dead_one_report_an_empty_queue, queues.Consumers, 2, "was free in time"),
@@ -107,6 +108,8 @@ MUTANTS = (
     (mutants.a_former_owner_of_a_saga_still_writes, sagas.Orders, 2, "has repeated a write"),
     (mutants.a_saga_worker_logs_no_outage, sagas.Orders, 38, "has not reported an outage"),
     (mutants.a_lost_registration_logs_no_error, views.Services, 13, "has not reported an outage"),
+    (mutants.a_full_cluster_is_called_an_outage, caches.BufferedWrites, 23, "is reported as an outage"),
+    (mutants.lasting_trouble_is_logged_only_once, caches.BufferedWrites, 264, "has not named"),
     (mutants.an_orderly_exit_is_logged_as_a_loss, tasks.Leader, 3, "logged the error"),
     (mutants.the_release_of_a_saga_outlives_its_client, sagas.Orders, 552, "still has the tasks"),
     (mutants.close_revokes_no_lease, None, 0, "no leftovers"),
