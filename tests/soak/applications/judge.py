@@ -34,6 +34,8 @@ REPORT_AGE_MAX_S = 70
 ERRORS_IN_A_MINUTE_MAX = 3
 """One worker may report a refusal this often, because its function and its recipe can each meet it."""
 OUTAGE_WORDS = re.compile("cannot reach the cluster|(does|did) not (respond|answer)|unreachable|ConnectionError")
+LOST_ATTEMPT_WORDS = re.compile("outcome is unknown|was not acquired: the cluster did not answer")
+"""These errors follow a real outage, which has hit one attempt of a write before the next attempt was refused."""
 POLL_S = 0.1
 RELEASED_REASON = "it was revoked"
 WANTED_ENDS = (RELEASED_REASON, CLIENT_CLOSED_REASON)
@@ -163,8 +165,9 @@ class Judge:
     def check_cause(self, report: str) -> None:
         """Require that a log message or a raised error does not call a refusal an outage."""
         if OUTAGE_WORDS.search(report):
+            is_refusal = any(each.is_named_in(report) for each in Refusal) and not LOST_ATTEMPT_WORDS.search(report)
             # A run with a long refusal has no outage at all.
-            is_false = self._world.faults.long_refusal or any(each.is_named_in(report) for each in Refusal)
+            is_false = is_refusal or self._world.faults.long_refusal
             self.require(not is_false, Rule.LOGS, f"a refusal is reported as an outage: {report}")
 
     def check_reports_of(self, refusal: Refusal, newcomer: Process) -> None:
