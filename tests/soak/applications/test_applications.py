@@ -93,7 +93,7 @@ MUTANTS = (
     (mutants.a_lock_waits_for_nested_keys, locks.NestedLocks, 5, "recovery"),
     (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, None, 40, "recovery"),
     (mutants.a_worker_forgets_a_saga_that_it_could_not_claim, sagas.Orders, 11, "recovery"),
-    (mutants.a_write_behind_cache_drops_a_denied_write, caches.BufferedWrites, 264, "BufferedWrites"),
+    (mutants.a_write_behind_cache_drops_a_denied_write, caches.BufferedWrites, 257, "BufferedWrites"),
     (mutants.follow_keeps_the_keys_that_were_deleted_before_a_compaction, views.Follower, 34, "do not go with"),
     (mutants.a_waiting_take_raises_when_its_lease_ends, queues.Claims, 6, "a consumer without an item got LockLost"),
     (mutants.consumers_behind_a_dead_one_report_an_empty_queue, queues.Consumers, 2, "was free in time"),
