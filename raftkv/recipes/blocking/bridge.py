@@ -86,7 +86,8 @@ class Bridge:
         async def keep_outcome() -> None:
             try:
                 results.append(await main())
-            except BaseException as error:  # noqa: BLE001 - SystemExit would otherwise stop the event loop
+            except BaseException as error:  # noqa: BLE001
+                # Catch SystemExit too, which would otherwise stop the event loop.
                 errors.append(error)
 
         def start() -> None:
