@@ -37,6 +37,10 @@ _VARYING: Final = re.compile(
     r"|retry|attempt|^x-forwarded-(for|port|proto|scheme|server)$|^via$|[-_]ip$|^x-amz-cf-id$"
     r"|^x-envoy-(expected-rq-timeout-ms|external-address|internal)$|^content-(length|type)$|^accept-encoding$"
     r"|^(date|connection|keep-alive|transfer-encoding|te|expect|priority|user-agent|idempotency-key)$"
+    # Hosting platforms, CDNs and tracers set these headers anew for each request.
+    r"|^x-(vercel-id|azure-ref|arr-log-id|varnish|timer|unique-id|queue-start|client-port|original-forwarded-for)$"
+    r"|^(rndr-id|connect-time|total-route-time|function-execution-id|cloudfront-viewer-address|amz-sdk-request)$"
+    r"|^x-appengine-request-log-id$|^x-instana-[tsl]$|^x-ot-span-context$|^sw8(-x)?$|^x-dynatrace$"
 )
 
 

@@ -716,6 +716,7 @@ async def test_an_identified_user_may_change_an_unknown_header(virtual, shop):
 async def test_an_honest_retry_passes_the_strict_rule(virtual, shop, caplog, strict):
     app = shop.app(strict=strict, varying_headers=["X-Nonce"])
     names = ["traceparent", "x-request-id", "x-forwarded-for", "x-stainless-retry-count", "sentry-trace", "x-nonce"]
+    names += ["x-vercel-id", "x-azure-ref", "x-varnish", "rndr-id", "total-route-time", "sw8", "amz-sdk-request"]
     for number in (1, 2):
         headers = [("host", f"127.0.0.{number}:800{number}"), *((name, str(number)) for name in names)]
         assert (await Call(app, headers=headers)).status == 201
