@@ -71,7 +71,7 @@ class Arguments:
         return sorted(name for name in self._captured.keys() & first.keys() if self._captured[name] != first[name])
 
     def _salted(self, digests: dict[str, bytes]) -> dict[str, str]:
-        return {name: plain_data.combine(self._salt, [digest]).hex()[:16] for name, digest in digests.items()}
+        return {name: plain_data.combine(self._salt, [digest]).hex()[-16:] for name, digest in digests.items()}
 
 
 def bind(

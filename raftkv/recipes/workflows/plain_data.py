@@ -18,7 +18,7 @@ import hashlib
 import numbers
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
@@ -30,6 +30,8 @@ from uuid import UUID
 # Deeper levels are ignored. This limit also ends the walk through data that contains itself.
 DEPTH_MAX: Final = 32
 OBJECT: Final = b"object"
+# A scalar of up to this many bytes stands for itself, because hashing each item of a large container would be slow.
+SHORT_BYTES_MAX: Final = 64
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 # Unlike the program's own decimal context, this one never rounds.
 _EXACT: Final = decimal.Context(prec=decimal.MAX_PREC, Emax=decimal.MAX_EMAX, Emin=decimal.MIN_EMIN, traps=[])
@@ -50,7 +52,8 @@ class Digester:
     def digest(self, value: object, depth: int = 0) -> bytes:
         """Return the digest of `value`, or `OBJECT` if it is not plain data."""
         try:
-            return self._digest(value, depth)
+            digest_directly = _BY_EXACT_TYPE.get(type(value))
+            return self._digest(value, depth) if digest_directly is None else digest_directly(value)
         except Exception:  # noqa: BLE001
             # A subclass may raise anything, and so may a released `memoryview`. What cannot be read is not plain data.
             return OBJECT
@@ -58,7 +61,7 @@ class Digester:
     def _digest(self, value: object, depth: int) -> bytes:
         if issubclass(type(value), Enum):
             return self._digest_member(value, depth)
-        if (scalar := _digest_scalar(value)) is not None:
+        if type(value) not in (dict, list, tuple) and (scalar := _digest_scalar(value)) is not None:
             return scalar
         if depth == DEPTH_MAX:
             return OBJECT
@@ -140,10 +143,7 @@ def digest_of_class(record: object) -> bytes:
 
 def combine(tag: bytes, parts: Iterable[bytes]) -> bytes:
     """Return the digest of a sequence of digests, or of one string of bytes. `tag` says what kind of value it is."""
-    digest = hashlib.sha256(tag + b":")
-    for part in parts:
-        digest.update(part)
-    return digest.digest()
+    return b"#" + hashlib.sha256(tag + b":" + b"".join(parts)).digest()
 
 
 def as_bytes(text: str) -> bytes:
@@ -156,15 +156,15 @@ def _digest_scalar(value: Any) -> bytes | None:
     # `isinstance` would make a lazy proxy load the value for which it stands.
     kind = type(value)
     if issubclass(kind, str):
-        return combine(b"text", [as_bytes(value)])
+        return _digest_text(value)
     if value is None or kind is bool:
-        return combine(b"constant", [as_bytes(str(value))])
+        return _digest_constant(value)
     if issubclass(kind, (int, float, decimal.Decimal, numbers.Integral)):
-        return combine(b"number", [as_bytes(_number_as_text(value))])
+        return _digest_number(value)
     if issubclass(kind, (bytes, bytearray, memoryview)):
-        return combine(b"bytes", [bytes(value)])
+        return _digest_bytes(b"bytes", bytes(value))
     if issubclass(kind, datetime) and value.tzinfo is not None and value.utcoffset() is not None:
-        return combine(b"instant", [as_bytes(str(value - _EPOCH))])
+        return _digest_bytes(b"instant", as_bytes(str(value - _EPOCH)))
     if issubclass(kind, (date, time)):
         return _digest_scalar(value.isoformat())
     if issubclass(kind, PurePath):
@@ -175,15 +175,49 @@ def _digest_scalar(value: Any) -> bytes | None:
     return None
 
 
-def _number_as_text(number: Any) -> str:
-    if not isinstance(number, (float, decimal.Decimal)):
-        # Unlike `str`, `hex` accepts an integer of any length.
-        return hex(number) if hasattr(number, "__index__") else str(number)
-    exact = decimal.Decimal(repr(float(number))) if isinstance(number, float) else number
+def _digest_bytes(tag: bytes, data: bytes) -> bytes:
+    # The length marks the end of the data among the digests of a container's items.
+    return b"%s%d:%s" % (tag, len(data), data) if len(data) <= SHORT_BYTES_MAX else combine(tag, [data])
+
+
+def _digest_text(text: str) -> bytes:
+    return _digest_bytes(b"text", as_bytes(text))
+
+
+def _digest_constant(constant: bool | None) -> bytes:
+    return b"%a;" % constant
+
+
+def _digest_integer(number: int) -> bytes:
+    # Unlike a decimal format, a hexadecimal one accepts an integer of any length.
+    return _digest_bytes(b"integer", b"%x" % number)
+
+
+def _digest_float(number: float) -> bytes:
+    return _digest_integer(int(number)) if number.is_integer() else b"float%a;" % number
+
+
+def _digest_number(number: Any) -> bytes:
+    if isinstance(number, float):
+        return _digest_float(float(number))
+    if not isinstance(number, decimal.Decimal):
+        return _digest_integer(int(number))
     # The limit covers every float, and keeps a decimal such as 1E+999999999 from being expanded.
-    if exact.is_finite() and exact.adjusted() < 400 and exact == int(exact):
-        return hex(int(number))
-    return _EXACT.to_sci_string(_EXACT.normalize(exact))
+    if number.is_finite() and number.adjusted() < 400 and number == int(number):
+        return _digest_integer(int(number))
+    if not number.is_finite() or decimal.Decimal(repr(float(number))) == number:
+        return _digest_float(float(number))
+    return _digest_bytes(b"decimal", as_bytes(_EXACT.to_sci_string(_EXACT.normalize(number))))
+
+
+# This table is only a shortcut for the most common scalars. `_digest_scalar` gives them the same digests.
+_BY_EXACT_TYPE: Final[dict[type, Callable[[Any], bytes]]] = {
+    str: _digest_text,
+    int: _digest_integer,
+    float: _digest_float,
+    bool: _digest_constant,
+    type(None): _digest_constant,
+}
 
 
 def _is_model(kind: type) -> bool:

@@ -347,11 +347,11 @@ async def test_the_stored_digests_are_salted_and_outlive_an_upgrade(virtual, mak
         await pay(id, Charge(900), [None, True, 0.5, b"x", NOON, date(2030, 1, 1), {"a": {1}}, Refund(1), Connection()])
         headers.append(json.loads((await client.get(f"pay/.once/answers/{id}")).value.split(b"\n")[0]))
     assert headers[0]["arguments"] == {
-        "charge": "eb4926b7be83bc8f",
-        "charge.cents": "e6ee200ef44c7e8d",
-        "charge.connection": "c0edde55fc0ea4cf",
-        "currency": "fa611ddcf1859141",
-        "values": "09f4d4f901749602",
+        "charge": "b033a5736c8bf22f",
+        "charge.cents": "6622a6869fb4a41b",
+        "charge.connection": "9bdb3cc7b23be419",
+        "currency": "5d6b98b420ecf73d",
+        "values": "a6262fa8d4affa7d",
     }
     assert headers[0]["defaults"] == ["currency"]
     assert set(headers[0]["arguments"].values()).isdisjoint(headers[1]["arguments"].values())
