@@ -154,8 +154,7 @@ class Judge:
             self._postpone_calm(Rule.RECOVERY, f"{loop.name} logged the warning: {text}")
             return
         self._world.counts["logged errors"] += not loop.is_dead
-        # A `ShardedTask` reports an outage as a `ConnectionError`.
-        is_explained = error is None or isinstance(error, (RaftkvError, ConnectionError, *self._world.own_errors))
+        is_explained = error is None or isinstance(error, (RaftkvError, *self._world.own_errors))
         self.require(is_explained, Rule.LEFTOVERS, f"a task of {loop.name} has crashed: {text}: {error!r}")
         self.note_trouble(Rule.LOGS, f"{loop.name} logged the error: {text} ({error!r})")
         for process in self._world.processes:
