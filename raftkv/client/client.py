@@ -523,6 +523,12 @@ def is_closing(client: AsyncClient) -> bool:
     return client._context.pool.closed or keepalive_of(client._context).closing
 
 
+def has_close_begun(client: AsyncClient) -> bool:
+    """Return whether `client` is closed or being closed, so that a new `before_close` callback may never run."""
+    pool = client._context.pool
+    return pool.closed or pool.closing.has_begun
+
+
 def known_outage(client: AsyncClient) -> str:
     """Return why no call of `client` can succeed now, or "" if a node seems to serve. This sends no request."""
     return client._context.pool.outages.cause()

@@ -53,6 +53,7 @@ class Closing:
     Attributes:
         callbacks: the `before_close` callbacks that have not run yet, as an ordered set.
         delays: the unfinished `delay_close` tasks, each with its timeout in seconds.
+        has_begun: whether the program has called `close`.
     """
 
     def __init__(self, pool: ClosingPool, lifecycle: Lifecycle) -> None:
@@ -60,12 +61,14 @@ class Closing:
         self._lifecycle: Final = lifecycle
         self.callbacks: Final[dict[Callable[[], Awaitable[object]], None]] = {}
         self.delays: Final[dict[asyncio.Task[Any], float]] = {}
+        self.has_begun = False
         # The end of the background job, or None unless a cancelled `close` has started one.
         self._job: asyncio.Future[None] | None = None
 
     async def close(self, grace_s: float = 0.0) -> None:
         """Take all steps, and wait until the client's tasks have ended. Raise the error of a failed callback."""
         pool = self._pool
+        self.has_begun = True
         if self._job is not None and pool.loop is asyncio.get_running_loop():
             await shield(self._job)
             if self._lifecycle.is_closed:

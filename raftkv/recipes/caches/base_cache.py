@@ -45,6 +45,7 @@ from raftkv.client import (
 from raftkv.client.for_recipes import (
     cancel_on_caller_deadline,
     check_seconds,
+    has_close_begun,
     keep_open_during,
     no_deadline,
     to_bytes,
@@ -126,11 +127,13 @@ class WriteBehind(Generic[V]):
                 break
             if not self.pending.by_key:
                 # The entry is larger than the whole buffer, so write it directly.
-                async with self._flush_mutex:
-                    return await self._write(key, entry.value)
+                return await self._write_directly(key, entry.value)
             error = await self._write_all()
             if error is not None and not self.pending.has_capacity(entry.size):
                 raise error
+        if has_close_begun(self._client):
+            # The client's last flush may be over, so the caller must learn whether this write was stored.
+            return await self._write_directly(key, entry.value)
         self.pending.add(key, entry)
         self._has_unreported_writes = True
         if self._delayed_flush_task is None or self._delayed_flush_task.done():
@@ -139,6 +142,13 @@ class WriteBehind(Generic[V]):
             remove_callback = self._client.before_close(partial(self._flush_before_close))
             self._delayed_flush_task.add_done_callback(lambda _: self._on_flusher_done(remove_callback))
         return None
+
+    async def _write_directly(self, key: str, value: V | None) -> None:
+        async with self._flush_mutex:
+            older = self.pending.by_key.get(key)
+            await self._write(key, value)
+            if older is not None and self.pending.by_key.get(key) is older:
+                self.pending.remove(key)
 
     def _on_flusher_done(self, remove_callback: Callable[[], object]) -> None:
         remove_callback()

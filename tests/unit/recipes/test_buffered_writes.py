@@ -4,10 +4,11 @@ The clients talk to one real node in virtual time. `root` may do anything, and `
 """
 
 import asyncio
+import itertools
 
 import pytest
 
-from raftkv import PermissionDenied
+from raftkv import Closed, PermissionDenied
 from raftkv.recipes import Cache, KeyCache
 from tests.unit.recipes.trouble.node import start_node_with_users
 
@@ -84,15 +85,26 @@ async def test_a_close_of_the_client_reports_the_writes_that_it_cannot_store(cli
     assert "1 buffered writes are lost: PermissionDenied" in error
 
 
-async def test_a_write_that_is_buffered_after_the_close_of_the_client_is_reported(clients, caplog):
-    _, app = clients
-    cache = KeyCache(app, "app/", write_behind=1)
+async def test_a_write_during_the_close_of_the_client_is_stored_or_refused(clients, caplog):
+    """A task keeps writing new keys, each millisecond, until it gets `Closed`."""
+    root, app = clients
+    cache = KeyCache(app, "app/", write_behind=60)
+    accepted = []
+
+    async def keep_writing():
+        for number in itertools.count():
+            await cache.put(f"app/{number}", "value")
+            accepted.append(f"app/{number}")
+            await asyncio.sleep(0.001)
+
+    writing = asyncio.create_task(keep_writing())
+    await asyncio.sleep(0.05)
     await app.close()
 
-    await cache.put("app/visits", "7")
-    await asyncio.sleep(2)
-
-    assert errors(caplog) == ["raftkv cache 'app/': 1 buffered writes are lost, because the client is closed"]
+    with pytest.raises(Closed):
+        await writing
+    assert set(accepted) <= {item.key_text for item in await root.range("app/", prefix=True)}
+    assert errors(caplog) == []
 
 
 async def test_a_close_that_stores_everything_logs_nothing(clients, caplog):
