@@ -390,6 +390,8 @@ class Dispatcher:
         work = [(id, True) for id in self._group.requested() if id in self._states and self._states[id][1].job]
         work += [(id, False) for _, id in sorted(each for each in times if each[0] <= now)]
         rest_s = min(REST_FACTOR * (time.monotonic() - began), REST_MAX_S)
+        if not work:
+            self._takeover.note_caught_up(now)
         if not self._claim_each(work):
             return 0.0
         time.sleep(rest_s)
@@ -427,6 +429,7 @@ class Dispatcher:
                 continue
             if self._obstacle() or (has_claimed and time.monotonic() > deadline):
                 return False
+            began = datetime.now(UTC)
             try:
                 job = state.load(self._scheduler, self._alias)
                 if self._is_reserved(job):
@@ -442,6 +445,7 @@ class Dispatcher:
                 raise
             except Unavailable as error:
                 LOG.warning("Job %r waits for the cluster: %s", job_id, error)
+                self._takeover.note_claim(began, datetime.now(UTC))
                 break
             except BaseException as error:  # noqa: BLE001
                 # Loading a job runs the application's code, which may raise any exception.
@@ -532,9 +536,11 @@ class Dispatcher:
                 self._note_missed_in_restore(job.id, state, times)
                 return
         if times:
+            claimed_at = datetime.now(UTC)
+            self._takeover.note_claim(now.astimezone(UTC), claimed_at)
             if job.misfire_grace_time is not None:
                 # This changes only the copy of the job that is loaded for this run.
-                job.misfire_grace_time += self._takeover.excused_s(times[0].astimezone(UTC))
+                job.misfire_grace_time += self._takeover.excused_s(times[0].astimezone(UTC), claimed_at)
             firing = _Firing(job, job.executor, times, _history(job.id, state), undo)
             job.trigger, job.next_run_time = _Claimed(str(job.trigger), times, following), times[0]
             job.executor = self._gate
