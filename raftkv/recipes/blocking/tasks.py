@@ -54,6 +54,8 @@ class _Runner:
         self.bridge = Bridge(loop_thread)
         self.hold: _TaskLeadership | None = None
         self._thread: threading.Thread | None = None
+        # Each run takes this lock, because the task has only one bridge and one leadership.
+        self._running = threading.Lock()
 
     def is_stopping(self) -> bool:
         return self._task._is_stopping or sigterm.received()
@@ -65,22 +67,32 @@ class _Runner:
         if not sigterm.received():
             self._loop_thread.schedule_release(withdraw)
 
-    def run(self) -> Any:
-        self._task._user_context = copy_user_context()
-        self._task._election.campaign(b"")._warn_if_nested(threading.current_thread())
-        sigterm.install(self)
+    def run(self, name: Text) -> Any:
+        self._begin(name)
         try:
+            self._task._election.campaign(b"")._warn_if_nested(threading.current_thread())
+            sigterm.install(self)
             return self._run(self._task._campaign_until_done)
         finally:
             sigterm.uninstall(self)
+            self._running.release()
+
+    def _begin(self, name: Text) -> None:
+        if not self._running.acquire(blocking=False):
+            raise ConfigError("task", f"{name!r} is already running; use either its `with` block or `run()`")
+        self._task._user_context = copy_user_context()
 
     def start(self, name: Text) -> None:
         if self._thread is not None:
             raise ConfigError("task", f"{name!r} has already been started")
-        self._task._user_context = copy_user_context()
+        self._begin(name)
         thread = threading.Thread(target=self._run_in_background, args=(name,), name="raftkv-leader-task", daemon=True)
         sigterm.install(self)
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError:
+            self._running.release()
+            raise
         self._thread = thread
 
     def stop_and_wait(self, stop: Callable[[], None]) -> None:
@@ -98,6 +110,8 @@ class _Runner:
         except SystemExit:
             # Log the exit, because SystemExit would otherwise end this thread silently.
             LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", name)
+        finally:
+            self._running.release()
 
     def _run(self, campaign: Callable[[], Awaitable[T]]) -> T | None:
         self.bridge = Bridge(self._loop_thread)
@@ -266,7 +280,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             Exception: any other error raised by `work`. This process resigns first.
             Closed: the client was closed.
         """
-        result: T | None = self._runner.run()
+        result: T | None = self._runner.run(self._name)
         return result
 
     async def _call_work(self, leadership: Leadership) -> T:
@@ -448,7 +462,7 @@ class ScheduledTask(Named, Wrapper):
             Closed: the client was closed.
             ConditionFailed: the key `<name>/.schedule/done` does not hold a time (code NOT_A_TIME).
         """
-        self._runner.run()
+        self._runner.run(self._name)
 
     def stop(self) -> None:
         """Ask a running `work` to end. `run` returns once it has ended. Callable from any thread.

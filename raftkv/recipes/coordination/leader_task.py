@@ -207,7 +207,7 @@ async def record_end_of_leadership(
             await record_end(recorder, name, error, was_notified=was_notified, leadership=leadership)
     except asyncio.CancelledError:
         # The cancellation replaces `error`, which no caller will receive, so log `error` here.
-        if isinstance(error, Exception) and not isinstance(error, LockLost):
+        if isinstance(error, Exception) and not isinstance(error, LockLost) and ends_work(error, has_caller=True):
             log_failure(error, WORK_FAILED_LOG_FORMAT, name)
         raise
     finally:

@@ -12,6 +12,7 @@ import textwrap
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -36,6 +37,35 @@ def take_away(endpoints, monkeypatch):
     monkeypatch.setattr("raftkv.client.coordination.acquisition.WATCH_DELAY_MAX_S", 0)
     with Client(endpoints, timeout=30) as operator:
         yield lambda guard: operator.delete(guard.key)
+
+
+@pytest.mark.parametrize("kind", [LeaderTask, partial(ScheduledTask, every=3600)], ids=["leader", "scheduled"])
+def test_a_task_refuses_to_run_twice_at_once(blocking_client, kind):
+    task = kind(blocking_client, "job", lambda hold: hold.lost.wait(60))
+    with task, pytest.raises(ConfigError, match="already running; use either its `with` block or `run"):
+        task.run()
+
+
+def test_a_task_in_a_daemon_thread_prints_nothing_if_the_process_exits_during_its_pause(endpoints, raftkv_namespace):
+    """The end of the client's block ends the leadership, so the task pauses for 60 s. The program then exits."""
+    program = """if True:
+        import sys, threading, time, raftkv
+        from raftkv.recipes.blocking import LeaderTask
+        leads = threading.Event()
+        def work(leadership):
+            leads.set()
+            leadership.lost.wait()
+            leadership.check()
+        with raftkv.Client(sys.argv[1], namespace=sys.argv[2], timeout=30) as client:
+            thread = threading.Thread(target=LeaderTask(client, "job", work, pause_s=60).run, daemon=True)
+            thread.start()
+            leads.wait()
+        time.sleep(0.5)
+    """
+    # This exit handler runs after the SDK's, and gives the thread the time to print.
+    wait_at_exit = "import atexit; atexit.register(lambda: thread.join(5))\n"
+    command = [sys.executable, "-c", wait_at_exit + program, endpoints[0], raftkv_namespace]
+    assert subprocess.run(command, check=True, capture_output=True, text=True).stderr == ""
 
 
 def thread_limit():

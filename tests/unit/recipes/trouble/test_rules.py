@@ -103,6 +103,20 @@ async def test_a_candidate_without_a_timeout_logs_an_outage(virtual, caplog):
     assert "'reports': runs nothing for now, because it cannot reach the cluster" in error
 
 
+async def test_a_task_that_is_stopped_in_a_full_cluster_does_not_call_its_work_failed(make, caplog):
+    """The work's write is refused at once. The block ends while the task still tries to record that."""
+    client = make()
+
+    async def work(leadership):
+        await client.maintenance.arm(raftkv.Alarm(0, "NOSPACE"))
+        await client.put("report", "done")
+
+    async with LeaderTask(client, "reports", work):
+        await asyncio.sleep(1)
+
+    assert logged(caplog, "ERROR") == []
+
+
 async def test_a_follower_that_outlives_its_client_logs_nothing(make, caplog):
     client = make()
     states = follow(client, "config/")
