@@ -54,6 +54,18 @@ async def test_a_refusal_is_compensated_even_after_a_failed_attempt(virtual, mak
     assert not await client.get("reserved")
 
 
+async def test_a_failed_condition_does_not_make_an_earlier_attempts_effect_known(virtual, make):
+    errors = [TimeoutError("the bank did not answer")]
+
+    async def charge(step):
+        if errors:
+            raise errors.pop()
+        step.require(Key("absent").version == 1)
+
+    state = await Saga(make(), "orders", [Step(reserve, release), Step(charge, attempts=2)]).run("17")
+    assert state.status == "stuck"
+
+
 async def test_a_condition_that_never_holds_is_compensated(virtual, make):
     async def charge(step):
         step.require(Key("absent").version == 1)

@@ -239,6 +239,12 @@ def _cancel_count() -> int:
     return task.cancelling() if task is not None else 0
 
 
+def _has_only_conflicted(state: SagaState) -> bool:
+    """Return whether every failed attempt at the current step has failed only on its required conditions."""
+    details = [entry.detail for entry in state.history if entry.event == "failed"][-state.failures :]
+    return sum(detail.startswith(f"{TooManyConflicts.__name__}:") for detail in details) == state.failures
+
+
 def _state_after_failure(state: SagaState, step: Step, error: Exception) -> SagaState:
     """Return the state after `step` raised `error`: ready for a retry, compensating, or stuck.
 
@@ -260,7 +266,7 @@ def _state_after_failure(state: SagaState, step: Step, error: Exception) -> Saga
         return saga_state.mark_stuck(state, text)
     # Without `external`, neither way of compensating is safe. Skipping this step could leave its effect in place, and
     # its compensation could undo writes that were never committed.
-    if step.external is None and not isinstance(error, TooManyConflicts):
+    if step.external is None and not _has_only_conflicted(state):
         return saga_state.mark_stuck(state, f"the action may have taken effect, and `external` is not set: {text}")
     # The side effects of an external step may have happened even though the step failed. So compensation starts with
     # that step itself, and not with the previous one.

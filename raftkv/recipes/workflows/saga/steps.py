@@ -115,7 +115,7 @@ class Step:
 
     - False: the action had no effect, so the earlier steps are compensated.
     - True: it may have taken effect, so this step is compensated too. Without `compensate`, the saga gets stuck.
-    - None: the saga gets stuck, because the effect is unknown. If the last attempt failed only on a condition of
+    - None: the saga gets stuck, because the effect is unknown. If every attempt failed only on a condition of
       `StepAttempt.require`, the earlier steps are compensated instead.
     """
     attempts: int = 5
