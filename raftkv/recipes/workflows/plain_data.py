@@ -84,9 +84,32 @@ class Digester:
         if issubclass(kind, (dict, MappingProxyType)):
             return self._digest_items(b"dict", list(value.items()), depth)
         if (fields := fields_of(value)) is not None:
-            return self._digest_items(digest_of_class(value), fields.items(), depth)
+            left_out = self._defaulted_fields(value, fields, depth)
+            items = [(name, item) for name, item in fields.items() if name not in left_out]
+            return self._digest_items(digest_of_class(value), items, depth)
         self.object_ids.add(id(value))
         return OBJECT
+
+    def _defaulted_fields(self, record: Any, fields: dict[str, object], depth: int) -> set[str]:
+        """Return the fields that have their default. A deployment may add those, and a model may generate them."""
+        kind: Any = type(record)
+        defaults: dict[str, object] = {}
+        generated: set[str] = set()
+        if _is_model(kind):
+            declared = kind.model_fields
+            defaults = {name: info.default for name, info in declared.items()}
+            if factories := {name for name, info in declared.items() if info.default_factory is not None}:
+                generated = factories.intersection(generated_fields(record))
+        elif dataclasses.is_dataclass(kind):
+            defaults = {field.name: field.default for field in dataclasses.fields(kind)}
+        # A field without a default has a marker in its place, which is no scalar.
+        return generated | {
+            name
+            for name, default in defaults.items()
+            if type(default) in _BY_EXACT_TYPE
+            and name in fields
+            and self.digest(default) == self.digest(fields[name], depth)
+        }
 
     def _digest_items(self, tag: bytes, items: Iterable[tuple[Any, Any]], depth: int) -> bytes:
         pairs = []
