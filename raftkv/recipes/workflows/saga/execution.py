@@ -209,7 +209,10 @@ class Execution:
                 return await self._save(new_state, attempt)
         except (TimeoutError, Unavailable, OutcomeUnknown, Closed) as error:
             reason = str(error) or f"the cluster did not confirm the write within {LATE_SAVE_S:g} s"
-            LOG.error("saga %r: a finished step may run again, as its result was not stored: %s", new_state.id, reason)
+            # Closing the client is a way to stop a worker, and may interrupt any step.
+            level = logging.WARNING if isinstance(error, Closed) else logging.ERROR
+            text = "saga %r: a finished step may run again, as its result was not stored: %s"
+            LOG.log(level, text, new_state.id, reason)
             if isinstance(error, TimeoutError):
                 raise OutcomeUnknown(reason, code="NO_ANSWER") from None
             raise
