@@ -78,18 +78,20 @@ class BufferedWrites(Application):
         super().__init__(world, name)
         self._serials = itertools.count()
         # A cache that has closed without an error must have stored the last value of its key.
-        self._last_values: dict[str, int] = {}
+        # The value of a `put` that has raised or was cancelled may be stored instead.
+        self._last_values: dict[str, set[int]] = {}
         # A cache whose `close` was cancelled cannot raise an error. It must store that value, or log an error.
-        self._cancelled: dict[str, tuple[int, Process]] = {}
+        self._cancelled: dict[str, tuple[set[int], Process]] = {}
 
     async def run(self, worker: Worker) -> None:
         key = f"{self.name}/{next(self._serials)}"
         written_at: list[float] = []
         cache = KeyCache(worker.client, f"{self.name}/", write_behind=0.2)
+        attempted = -1
         try:
             while True:
                 with worker.surviving_denials():
-                    await cache.put(key, str(len(written_at)))
+                    await cache.put(key, str(attempted := len(written_at)))
                 written_at.append(self.world.now)
                 await asyncio.sleep(self.draw.uniform(0, POLL_S))
                 # The next write would make up for a dropped one. A worker that waits instead never recovers from it.
@@ -103,9 +105,9 @@ class BufferedWrites(Application):
                 await cache.close()
             except asyncio.CancelledError:
                 if not worker.process.loop.is_dead:
-                    self._cancelled[key] = (len(written_at) - 1, worker.process)
+                    self._cancelled[key] = ({len(written_at) - 1, attempted}, worker.process)
                 raise
-            self._last_values[key] = len(written_at) - 1
+            self._last_values[key] = {len(written_at) - 1, attempted}
 
     def _stored(self, key: str) -> int:
         item = self.ledger.item(key)
@@ -115,10 +117,11 @@ class BufferedWrites(Application):
         return [[each] for each in workers]
 
     def check_results(self) -> None:
-        for key, number in self._last_values.items():
-            self.require(number == self._stored(key), f"{key} has lost the write of {number}")
-        for key, (number, process) in self._cancelled.items():
+        for key, numbers in self._last_values.items():
+            self.require(self._stored(key) in numbers, f"{key} has lost the write of {min(numbers)}")
+        for key, (numbers, process) in self._cancelled.items():
             is_reported = process.loop.is_dead or any(
                 re.search(r"writes?\b.* lost", each.text) for each in process.logged_errors
             )
-            self.require(number == self._stored(key) or is_reported, f"{key} has lost the write of {number} in silence")
+            problem = f"{key} has lost the write of {min(numbers)} in silence"
+            self.require(self._stored(key) in numbers or is_reported, problem)
