@@ -529,6 +529,11 @@ def has_close_begun(client: AsyncClient) -> bool:
     return pool.closed or pool.closing.has_begun
 
 
+def shared_by[T](client: AsyncClient, make: Callable[[object], T]) -> T:
+    """Return the one object that `make` creates for `client` and its clones."""
+    return client._context.pool.shared(make)
+
+
 def known_outage(client: AsyncClient) -> str:
     """Return why no call of `client` can succeed now, or "" if a node seems to serve. This sends no request."""
     return client._context.pool.outages.cause()

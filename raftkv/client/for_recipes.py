@@ -13,7 +13,7 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.callbacks import call_logged
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import retry_delay_s
-from raftkv.client.client import has_close_begun, is_closing, known_outage, notice_shutdown, one_call
+from raftkv.client.client import has_close_begun, is_closing, known_outage, notice_shutdown, one_call, shared_by
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.connections.grace import Role, requests_as
@@ -95,6 +95,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "known_outage",
     "repeatable_timeout",
     "retry_delay_s",
+    "shared_by",
     # Helpers for the blocking versions of the recipes.
     "Block",
     "BlockingBaseLock",

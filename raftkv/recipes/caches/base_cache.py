@@ -92,7 +92,8 @@ class WriteBehind(Generic[V]):
         pending: EntryTable[V],
         tasks: BackgroundTasks,
         client: AsyncClient,
-        title: str = "raftkv cache",
+        title: str,
+        prefix: bytes,
     ) -> None:
         # The buffered writes by key, bounded by count and size.
         self.pending = pending
@@ -101,6 +102,7 @@ class WriteBehind(Generic[V]):
         self._delay_s = delay_s
         self._tasks = tasks
         self._title = title
+        self._prefix = prefix
         self._client = client
         # This mutex prevents two writes of the same key from being reordered.
         self._flush_mutex = asyncio.Lock()
@@ -206,7 +208,7 @@ class WriteBehind(Generic[V]):
         with contextlib.suppress(Closed):
             while self.pending.by_key:
                 await asyncio.sleep(self._delay_s)
-                with self._trouble.reporting_outages(self._client):
+                with self._trouble.reporting_outages(self._client, self._prefix):
                     await worker.persist(write)
                 self._trouble.note_progress()
 
@@ -401,7 +403,7 @@ class BaseCache(abc.ABC, Generic[V]):
         if write_behind is not None:
             write_behind = check_seconds("write_behind", write_behind)
             self._write_behind = WriteBehind(
-                self._write, write_behind, self._pending_writes, self._tasks, client, title
+                self._write, write_behind, self._pending_writes, self._tasks, client, title, prefix
             )
         # The task that runs the watch. Its result is the error that ended the watch.
         self._watcher: asyncio.Task[RaftkvError] | None = None

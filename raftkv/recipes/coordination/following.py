@@ -68,7 +68,7 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
         InvalidRequest: the cluster rejects the read or the watch permanently.
     """
     check_client(client, AsyncClient)
-    with TroubleLog(f"raftkv follow {key!r}", "sees no changes for now").reporting_outages(client):
+    with TroubleLog(f"raftkv follow {key!r}", "sees no changes for now").reporting_outages(client, key):
         async with aclosing(follow_in_place(client, key, prefix=prefix)) as states:
             async for state in states:
                 yield replace(state, items=dict(state.items))

@@ -441,7 +441,7 @@ class LeaderTask(Named, Generic[T]):
         waiting = contextlib.ExitStack()
         try:
             self._candidate = self._election.campaign(candidate_value(self._value))
-            waiting.enter_context(policy.trouble.reporting_outages(self._client))
+            waiting.enter_context(policy.trouble.reporting_outages(self._client, self._name))
             async with self._candidate as leadership:
                 waiting.close()
                 policy.elected()

@@ -238,7 +238,7 @@ class LiveSettings(Named, Generic[T]):
                 note(error)
                 raise TryAgain from error
 
-        with suppress(Closed), trouble.reporting_outages(self._client):
+        with suppress(Closed), trouble.reporting_outages(self._client, self._name):
             await Worker(note, has_caller=False).persist(read_and_watch)
 
     async def _follow_from(self, read: RangeResult) -> bool:

@@ -104,7 +104,7 @@ class ItemWait(Generic[T]):
                 continue
             self._is_behind_others = False
             try:
-                with self._trouble.reporting_outages(self._queue._client):
+                with self._trouble.reporting_outages(self._queue._client, self._queue._watch_prefix):
                     while result is None and not line_lock.lost.is_set():
                         result = await self._take_or_watch()
             finally:

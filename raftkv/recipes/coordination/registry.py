@@ -389,7 +389,7 @@ class Registration:
                 await acquisition.lost.wait()
                 self._acquisition = None
                 acquisition.abandon()
-                with trouble.reporting_outages(self._client):
+                with trouble.reporting_outages(self._client, self._key):
                     await worker.persist(self._register)
                 trouble.note_progress()
 

@@ -260,7 +260,7 @@ class _Worker:
     async def run(self, *, is_background: bool) -> None:
         worker = Worker(self._trouble.add, has_caller=not is_background)
         try:
-            with self._trouble.reporting_outages(self._task._client):
+            with self._trouble.reporting_outages(self._task._client, self._task._prefix):
                 await worker.persist(partial(self._follow_keys, worker))
         finally:
             self._is_stopping = True

@@ -117,7 +117,7 @@ class _BreakerLink:
     async def subscribe(self) -> None:
         """Open the local breaker or make it half-open as the shared key changes, until the client is closed."""
         try:
-            with suppress(Closed), self._trouble.reporting_outages(self._client):
+            with suppress(Closed), self._trouble.reporting_outages(self._client, self._key):
                 await Worker(self._trouble.add, has_caller=False).persist(self._follow)
         finally:
             self.first_read_done.set()

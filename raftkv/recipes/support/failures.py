@@ -6,25 +6,22 @@ logged as a warning.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 import math
 import time
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.client import AsyncClient, Unavailable
-from raftkv.client.for_recipes import is_closing, known_outage
+from raftkv.client import AsyncClient, Text
+from raftkv.client.for_recipes import shared_by
+from raftkv.recipes.support.outage_checks import OutageChecks
 from raftkv.recipes.support.trouble import RULES, Severity, Trouble, classify
 
 LOG: Final = logging.getLogger("raftkv")
 REPEAT_AFTER_S: Final = 60.0
 # Trouble counts as lasting if it still occurs this long after it was first seen.
 LASTING_S: Final = 4.0
-# The interval at which `TroubleLog.reporting_outages` asks the client about its connections.
-CHECK_INTERVAL_S: Final = 5.0
 
 
 class FailureLog:
@@ -99,24 +96,9 @@ class TroubleLog:
         """Note that the work has succeeded, so that its next failure does not count as lasting trouble."""
         self._spells.clear()
 
-    @contextlib.contextmanager
-    def reporting_outages(self, client: AsyncClient) -> Iterator[None]:
-        """During the block, also log the outages that `client` knows of. This sends no request, and starts no task.
+    def reporting_outages(self, client: AsyncClient, key: Text) -> AbstractContextManager[None]:
+        """Return a block during which this log also gets the outages that `OutageChecks` finds by reading `key`.
 
         A watch and a call without a timeout wait out any outage, so they raise no error that `add` could log.
         """
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def check() -> None:
-            nonlocal timer
-            if not is_closing(client):
-                timer = loop.call_later(CHECK_INTERVAL_S, check)
-                if cause := known_outage(client):
-                    self.add(Unavailable(cause))
-
-        timer = loop.call_later(CHECK_INTERVAL_S, check)
-        try:
-            yield
-        finally:
-            timer.cancel()
+        return shared_by(client, OutageChecks).listening(client, key, self.add)

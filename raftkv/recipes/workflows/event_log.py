@@ -400,7 +400,7 @@ class EventLog(Named):
     async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[Page]:
         _check_version("after", after)
         trouble = TroubleLog(f"raftkv event log {self._name!r}", "a subscriber gets no events for now")
-        with trouble.reporting_outages(self._client):
+        with trouble.reporting_outages(self._client, self._head_key):
             async with contextlib.aclosing(self._follow_pages(after, after_time, trouble)) as pages:
                 async for page in pages:
                     yield page

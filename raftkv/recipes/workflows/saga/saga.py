@@ -110,7 +110,7 @@ class Backlog:
 
     async def keep_up_to_date(self) -> None:
         """Keep the backlog up to date, until the client is closed."""
-        with contextlib.suppress(Closed), self._trouble.reporting_outages(self._client):
+        with contextlib.suppress(Closed), self._trouble.reporting_outages(self._client, self._keys.work_prefix):
             await Worker(self._trouble.add, has_caller=True).persist(self._follow)
 
     async def _follow(self) -> None:

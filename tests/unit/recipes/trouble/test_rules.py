@@ -7,6 +7,7 @@ import pytest
 import raftkv
 from raftkv.recipes import LeaderTask, LiveSettings, Queue, RateLimit, Saga, ScheduledTask, Step, follow
 from raftkv.recipes.support.trouble import RULES, Trouble, classify
+from tests.support.virtual import proxy
 
 
 def logged(caplog, level):
@@ -75,6 +76,31 @@ async def test_recipes_that_only_watch_log_an_outage_without_a_timeout(virtual, 
     # Each error begins with "raftkv" and the name of its recipe.
     assert sorted(error.split()[1] for error in logged(caplog, "ERROR")) == ["follow", "queue", "saga", "settings:"]
     watching.cancel()
+
+
+async def test_recipes_that_only_watch_log_an_outage_behind_a_proxy(virtual, caplog):
+    """The connection to the proxy stays healthy, and the proxy does not notice that the node is frozen."""
+    [node] = await virtual.start()
+    proxy.BalancingProxy(virtual, streams_max=100)
+    watching = asyncio.create_task(idle_watchers(raftkv.AsyncClient(proxy.ADDRESS, timeout=None)))
+    await asyncio.sleep(2)
+
+    node.loop.stall(1000)
+    await asyncio.sleep(25)
+
+    assert sorted(error.split()[1] for error in logged(caplog, "ERROR")) == ["follow", "queue", "saga", "settings:"]
+    watching.cancel()
+
+
+async def test_many_watching_recipes_share_one_read_every_ten_seconds(make):
+    client = make()
+    for number in range(20):
+        await LiveSettings(client, f"limits/{number}", dict).get()
+    reads_before = client.reads
+
+    await asyncio.sleep(61)
+
+    assert client.reads - reads_before == 6
 
 
 async def test_recipes_that_only_watch_log_no_error_in_repeated_failovers(virtual, caplog):
