@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Final, TypeAlias
 
-from raftkv.client import Closed, ConfigError, InvalidRequest, LeaseNotFound, OutcomeUnknown, Unavailable
+from raftkv.client import AuthError, Closed, ConfigError, InvalidRequest, LeaseNotFound, OutcomeUnknown, Unavailable
 from raftkv.client.for_recipes import check_seconds, no_deadline
 from raftkv.common.backoff import Backoff
 from raftkv.common.shield import shield
@@ -166,17 +166,28 @@ class Execution:
                     # deadline has passed, raise TimeIsUp instead, so that the error does not count as a failed attempt.
                     raise_if_expired()
                     return error
-                try:
-                    new_state = saga_state.after_success(state, result)
-                    if await self._save_result(new_state, attempt):
-                        return new_state
-                except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
-                    return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
+                if (outcome := await self._after_success(state, result, attempt)) is not None:
+                    return outcome
             finally:
                 if self.late_save is None:
                     attempt._close_and_release_locks()
             await pause_after_conflict(conflicts)
         return TooManyConflicts(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
+
+    async def _after_success(
+        self, state: SagaState, result: object, attempt: StepAttempt, *, is_retry: bool = False
+    ) -> SagaState | NeedsPerson | None:
+        """Store the step's `result`, and return the new state. Return None if a condition of `attempt` fails."""
+        try:
+            new_state = saga_state.after_success(state, result)
+            return new_state if await self._save_result(new_state, attempt) else None
+        except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
+            if is_retry or not isinstance(error, AuthError):
+                return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
+        # A role that is being edited must not make the saga stuck. So blame the step's writes only if they are denied
+        # again after this write has shown that the worker may use the saga's own keys.
+        await self._save(state)
+        return await self._after_success(state, result, attempt, is_retry=True)
 
     async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
         """Store the state and the writes of a successful step. Return False if a condition of `attempt` fails.

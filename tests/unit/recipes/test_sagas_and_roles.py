@@ -1,0 +1,43 @@
+"""A saga gets stuck if its step's writes are not permitted, but not because its worker's role is being edited.
+
+The clients talk to one real node in virtual time. `root` may do anything, and `app` may use the keys under `app/`.
+"""
+
+from raftkv import PermissionDenied, Put
+from raftkv.recipes import Saga, Step
+from tests.unit.recipes.trouble.node import start_node_with_users
+
+
+async def test_a_role_that_is_edited_as_a_step_ends_does_not_make_the_saga_stuck(virtual, monkeypatch):
+    """The step revokes the worker's permission. It is granted again as soon as the step's result has been denied."""
+    await start_node_with_users(virtual)
+    root, app = (virtual.client(user=user, password="secret") for user in ("root", "app"))
+    commit = app.commit
+
+    async def commit_and_restore_the_role(*arguments, **options):
+        try:
+            return await commit(*arguments, **options)
+        except PermissionDenied:
+            await root.auth.grant_permission("app", "readwrite", "app/", prefix=True)
+            raise
+
+    async def reserve(step):
+        step.write(Put("app/reserved", "tea"))
+        await root.auth.revoke_permission("app", "app/", prefix=True)
+
+    monkeypatch.setattr(app, "commit", commit_and_restore_the_role)
+    async with root, app:
+        state = await Saga(app, "app/orders", [Step(reserve)]).run("17")
+
+        assert state.status == "completed"
+        assert (await root.get("app/reserved")).version == 1
+
+
+async def test_a_step_that_writes_outside_its_role_makes_the_saga_stuck(virtual):
+    await start_node_with_users(virtual)
+
+    async with virtual.client(user="app", password="secret") as app:
+        state = await Saga(app, "app/orders", [Step(lambda step: step.write(Put("other", "")), name="write")]).run("17")
+
+    assert state.status == "stuck"
+    assert "permission denied" in state.history[-1].detail
