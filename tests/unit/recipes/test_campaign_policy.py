@@ -19,6 +19,8 @@ def client_in_an_outage():
     """Return a mock client whose first three campaigns fail, and whose fourth finds the client closed."""
     client, errors = mock.MagicMock(AsyncClient), [Unavailable("down")] * 3 + [Closed("closed")]
     client.election = mock.MagicMock()
+    # A candidate asks the client's connections about outages.
+    client._context = mock.MagicMock()
     campaign = client.election().campaign()
     campaign.__aenter__.side_effect = errors
     return client

@@ -434,6 +434,8 @@ class ScriptedElectionClient:
         self.left = list(campaigns)
         self.async_client = self
         self.loop_thread = LoopThread()
+        # A candidate asks the client's connections about outages.
+        self._context = mock.MagicMock()
 
     def election(self, name: str, ttl: float) -> ScriptedElectionClient:
         return self
