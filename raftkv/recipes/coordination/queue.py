@@ -28,7 +28,7 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Final, Self, TypeVar
 
 from raftkv.client import (
@@ -167,8 +167,11 @@ class Queue(Named):
             check_count("max_deliveries", max_deliveries, DELIVERIES_MAX)
         self._key_prefix = recipe_key_prefix(name, kind=self._key_kind)
         self._spare_key = self._key_prefix + b"spare"
-        self._trouble = TroubleLog(f"raftkv queue {name!r}", "takes no items for now")
         self._use_keys(b"all/", b"line")
+
+    @cached_property
+    def _trouble(self) -> TroubleLog:
+        return TroubleLog(f"raftkv queue {self._name!r}", "takes no items for now")
 
     def _use_keys(self, part: bytes, line: bytes) -> None:
         # This prefix covers both items and claims, so that one watch sees both.

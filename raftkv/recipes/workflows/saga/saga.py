@@ -20,6 +20,7 @@ import time
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from itertools import islice
 from typing import Final, Literal, TypeAlias, get_args
 from uuid import UUID
@@ -237,11 +238,8 @@ class Saga(Named):
         # These leases delete finished sagas after `keep`.
         self._retention_leases = RetentionLeases(client, keep)
         self._failures = FailureLog()
-        self._trouble = TroubleLog(self._title)
         # The background tasks that release unfinished sagas, so that other workers can resume them.
         self._releases: set[asyncio.Task[None]] = set()
-        # The background tasks that store the results of steps whose worker was cancelled.
-        self._late_saves: set[asyncio.Task[bool]] = set()
         self._steps: dict[str, Step] = {}
         for step in steps:
             if not isinstance(step, Step):
@@ -404,6 +402,15 @@ class Saga(Named):
     @property
     def _title(self) -> str:
         return f"raftkv saga {self._name!r}"
+
+    @cached_property
+    def _trouble(self) -> TroubleLog:
+        return TroubleLog(self._title)
+
+    @cached_property
+    def _late_saves(self) -> set[asyncio.Task[bool]]:
+        """The background tasks that store the results of steps whose worker was cancelled."""
+        return set()
 
     def _state_key(self, id: SagaId) -> bytes:
         return self._keys.states_prefix + id_as_text(id, parameter="id").encode()
