@@ -8,6 +8,7 @@ import asyncio
 
 import pytest
 
+import raftkv
 from raftkv import Put
 from raftkv.recipes import Jobs, LeaderTask, Saga, ScheduledTask, Step
 
@@ -114,3 +115,22 @@ async def test_a_leader_task_records_work_that_has_returned_as_succeeded(make, s
     await asyncio.sleep(10)
 
     assert [run.outcome for run in (await Jobs(make()).get("migration")).history] == ["succeeded"]
+
+
+async def test_a_cancelled_run_stays_cancelled_if_the_outcome_of_its_step_is_refused(virtual, make):
+    """The step catches the cancellation and fails. The cluster is full by then, so the failure cannot be stored."""
+    client = make()
+
+    async def reserve(step):
+        await client.maintenance.arm(raftkv.Alarm(0, "NOSPACE"))
+        try:
+            await asyncio.sleep(100)
+        except asyncio.CancelledError:
+            raise ValueError("the reservation was interrupted") from None
+
+    running = asyncio.create_task(Saga(client, "orders", [Step(reserve)]).run("17"))
+    await asyncio.sleep(1)
+    running.cancel()
+    await asyncio.wait([running])
+
+    assert running.cancelled()

@@ -18,7 +18,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Final, TypeAlias
 
-from raftkv.client import AuthError, Closed, ConfigError, InvalidRequest, LeaseNotFound, OutcomeUnknown, Unavailable
+from raftkv.client import (
+    AuthError,
+    Closed,
+    ConfigError,
+    InvalidRequest,
+    LeaseNotFound,
+    OutcomeUnknown,
+    RaftkvError,
+    Unavailable,
+)
 from raftkv.client.for_recipes import check_seconds, no_deadline
 from raftkv.common.backoff import Backoff
 from raftkv.common.shield import shield
@@ -115,7 +124,13 @@ class Execution:
             if self._is_cancelled():
                 # This task was cancelled, but the step suppressed the cancellation in order to finish.
                 raise asyncio.CancelledError
-            state = await self._run_current_step(state, self._steps[state.step])
+            try:
+                state = await self._run_current_step(state, self._steps[state.step])
+            except RaftkvError as error:
+                # A caller that retries after this error would outlive the cancellation that the step has suppressed.
+                if self._is_cancelled() and remaining_s() > 0:
+                    raise asyncio.CancelledError from error
+                raise
         if not state.finished:
             LOG.error("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
         return state
