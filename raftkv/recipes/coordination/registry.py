@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import logging
 import secrets
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Mapping
@@ -55,7 +54,6 @@ from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import overwrite
 from raftkv.recipes.support.worker import Worker
 
-LOG: Final = logging.getLogger("raftkv")
 # The pauses between attempts to re-register.
 
 
