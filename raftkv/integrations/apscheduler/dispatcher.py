@@ -373,7 +373,9 @@ class Dispatcher:
 
     def _claim_all(self) -> float:
         """Claim the runs that are due. Return the number of seconds to wait before checking again."""
-        if (changes := self._group.changed_states()) is None:
+        with self._waiting_for_cluster():
+            changes = self._group.changed_states()
+        if changes is None:
             self._takeover.note_standing_by(datetime.now(UTC))
             return WAIT_MAX_S
         self._takeover.note_active(datetime.now(UTC))
@@ -397,6 +399,15 @@ class Dispatcher:
         time.sleep(rest_s)
         following = min((moment for moment, _ in times if moment > now), default=None)
         return min(WAIT_MAX_S, (following - datetime.now(UTC)).total_seconds()) if following else WAIT_MAX_S
+
+    @contextlib.contextmanager
+    def _waiting_for_cluster(self) -> Iterator[None]:
+        """Excuse the time for which the block waits for the cluster, however the block ends."""
+        began = datetime.now(UTC)
+        try:
+            yield
+        finally:
+            self._takeover.note_request(began, datetime.now(UTC))
 
     def _take_in(self, job_id: str, item: KeyValue | None) -> None:
         self._listed.pop(job_id, None)
@@ -429,7 +440,6 @@ class Dispatcher:
                 continue
             if self._obstacle() or (has_claimed and time.monotonic() > deadline):
                 return False
-            began = datetime.now(UTC)
             try:
                 job = state.load(self._scheduler, self._alias)
                 if self._is_reserved(job):
@@ -445,7 +455,6 @@ class Dispatcher:
                 raise
             except Unavailable as error:
                 LOG.warning("Job %r waits for the cluster: %s", job_id, error)
-                self._takeover.note_claim(began, datetime.now(UTC))
                 break
             except BaseException as error:  # noqa: BLE001
                 # Loading a job runs the application's code, which may raise any exception.
@@ -512,7 +521,8 @@ class Dispatcher:
         following = job.next_run_time or now
         undo = None
         if is_manual:
-            times = [now] if self._group.claim_request(job.id) else []
+            with self._waiting_for_cluster():
+                times = [now] if self._group.claim_request(job.id) else []
         else:
             if not (due := job._get_run_times(now)):
                 # No run is due after all, because the clock was set back.
@@ -530,17 +540,17 @@ class Dispatcher:
             is_paused = bool(state.schedule) and self._group.is_paused(job.id)
             ttl = None if following else REMEMBER_S
             undo = (state, new)
-            if not self._group.claim(job.id, revision, msgspec.json.encode(new), ttl=ttl) or is_paused:
+            with self._waiting_for_cluster():
+                is_claimed = self._group.claim(job.id, revision, msgspec.json.encode(new), ttl=ttl)
+            if not is_claimed or is_paused:
                 return
             if before_restore and times:
                 self._note_missed_in_restore(job.id, state, times)
                 return
         if times:
-            claimed_at = datetime.now(UTC)
-            self._takeover.note_claim(now.astimezone(UTC), claimed_at)
             if job.misfire_grace_time is not None:
                 # This changes only the copy of the job that is loaded for this run.
-                job.misfire_grace_time += self._takeover.excused_s(times[0].astimezone(UTC), claimed_at)
+                job.misfire_grace_time += self._takeover.excused_s(times[0].astimezone(UTC), datetime.now(UTC))
             firing = _Firing(job, job.executor, times, _history(job.id, state), undo)
             job.trigger, job.next_run_time = _Claimed(str(job.trigger), times, following), times[0]
             job.executor = self._gate

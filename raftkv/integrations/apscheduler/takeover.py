@@ -15,8 +15,8 @@ from typing import Final
 
 # A takeover lasts for the TTL, plus this long if the cluster's own leader has died together with the active process.
 ELECTION_MAX: Final = timedelta(seconds=5)
-# A claim that takes longer than this has waited for the cluster, as it does when the cluster's leader is replaced.
-CLAIM_MAX: Final = timedelta(seconds=0.25)
+# A request that takes longer than this has waited for the cluster, as it does when the cluster's leader is replaced.
+REQUEST_MAX: Final = timedelta(seconds=0.25)
 
 
 @dataclass(slots=True)
@@ -46,9 +46,9 @@ class Takeover:
             self._add_wait(self._standing_by_since, now)
         self._standing_by_since = None
 
-    def note_claim(self, began: datetime, now: datetime) -> None:
-        """Note that an attempt to claim a run has lasted from `began` until `now`."""
-        if now - began > CLAIM_MAX:
+    def note_request(self, began: datetime, now: datetime) -> None:
+        """Note that a request to the cluster, such as a claim, has lasted from `began` until `now`."""
+        if now - began > REQUEST_MAX:
             self._add_wait(began, now)
 
     def note_caught_up(self, now: datetime) -> None:

@@ -7,6 +7,7 @@ store calls `group.begin` when a run starts, and `group.end(run, outcome, error)
 import itertools
 import pickle
 import threading
+import time
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from unittest.mock import Mock, create_autospec
@@ -67,6 +68,24 @@ def scheduler(group):
     scheduler.start()
     yield scheduler
     shut_down(scheduler)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("request_name", ["claim", "changed_states"])
+def test_a_stall_that_ends_the_leadership_is_no_lateness(scheduler, group, request_name):
+    """The job may be 3 s late. One request stalls for 3.5 s and is refused, and the process then leads again."""
+    ran = threading.Event()
+    scheduler.add_listener(lambda _: ran.set(), events.EVENT_JOB_EXECUTED)
+    request = getattr(group, request_name)
+
+    def stall(*_, **__):
+        setattr(group, request_name, request)
+        time.sleep(3.5)
+
+    setattr(group, request_name, stall)
+    scheduler.add_job(int, misfire_grace_time=3)
+
+    assert ran.wait(30)
 
 
 @pytest.mark.slow

@@ -52,5 +52,5 @@ def test_the_time_to_start_the_runs_that_have_piled_up_is_excused_within_limits(
 @pytest.mark.parametrize(("claim_s", "excused_s"), [(3, 3), (0.1, 0)])
 def test_a_claim_that_waits_for_the_cluster_is_excused(claim_s, excused_s):
     takeover = Takeover(ttl_s=10)
-    takeover.note_claim(at(5), at(5 + claim_s))
+    takeover.note_request(at(5), at(5 + claim_s))
     assert takeover.excused_s(at(0), at(5 + claim_s)) == excused_s
