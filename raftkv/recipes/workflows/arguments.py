@@ -4,7 +4,8 @@ The record of the first call holds a digest of each argument that is plain data.
 arguments that both calls have, so that a deployment can add or remove one. The fields of a record, such as a dataclass,
 count as arguments of their own, with names like `order.cents`.
 
-These fields of the record's header hold the digests. Each may be missing, and releases up to 0.11.0 ignore them.
+These fields of the record's header hold the digests. Each may be missing, and releases up to 0.11.0 ignore them. If a
+value has two digests, a space separates them.
 
 - `arguments`: the digests by name, from before the function ran.
 - `changed`: the digests from after the run, for the arguments that the function has changed in place.
@@ -21,7 +22,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftkv.recipes.workflows import plain_data
-from raftkv.recipes.workflows.plain_data import OBJECT, Digester
+from raftkv.recipes.workflows.plain_data import Digester, Digests
 
 # If `**kwargs` or a record has more items than this, they share one digest. That keeps the header small.
 ITEMS_MAX: Final = 100
@@ -38,13 +39,15 @@ class Arguments:
         captured: the result of `Closure.digests`.
     """
 
-    def __init__(self, salt: bytes, values: dict[str, object], defaults: set[str], captured: dict[str, bytes]) -> None:
+    def __init__(
+        self, salt: bytes, values: dict[str, object], defaults: set[str], captured: dict[str, Digests]
+    ) -> None:
         self._salt = salt
         self._values = values
         self._digests = self._salted(_digest_arguments(values))
         self._captured = self._salted(captured)
-        generated = {f"{name}.{field}" for name in values for field in plain_data.generated_fields(values[name])}
-        self._defaults = {name for name in self._digests if name in generated or name.partition(".")[0] in defaults}
+        unset = {f"{name}.{field}" for name in values for field in plain_data.unset_fields(values[name])}
+        self._defaults = {name for name in self._digests if name in unset or name.partition(".")[0] in defaults}
 
     def header(self, variables: set[str]) -> dict[str, object]:
         """Return the fields to store after the function has run. Leave out the captured `variables`."""
@@ -63,15 +66,24 @@ class Arguments:
         first, changed = header.get("arguments", {}), header.get("changed", {})
         # A default may differ between processes or deployments, but callers who both omit it have asked for the same.
         names = (self._digests.keys() & first.keys()) - self._defaults.intersection(header.get("defaults", ()))
-        return sorted(name for name in names if self._digests[name] not in (first[name], changed.get(name)))
+        return sorted(name for name in names if not _is_same(self._digests[name], first[name], changed.get(name, "")))
 
     def differing_captures(self, header: Mapping[str, Any]) -> list[str]:
         """Return the names of the captured values that differ from those of the call that has stored `header`."""
         first = header.get("captured", {})
-        return sorted(name for name in self._captured.keys() & first.keys() if self._captured[name] != first[name])
+        names = self._captured.keys() & first.keys()
+        return sorted(name for name in names if not _is_same(self._captured[name], first[name]))
 
-    def _salted(self, digests: dict[str, bytes]) -> dict[str, str]:
-        return {name: plain_data.combine(self._salt, [digest]).hex()[-16:] for name, digest in digests.items()}
+    def _salted(self, by_name: dict[str, Digests]) -> dict[str, str]:
+        return {
+            name: " ".join(plain_data.combine(self._salt, [digest]).hex()[-16:] for digest in digests)
+            for name, digests in by_name.items()
+        }
+
+
+def _is_same(digests: str, *stored: str) -> bool:
+    """Return whether a value shares one of its `digests` with one of the `stored` values."""
+    return any(digest in each.split() for digest in digests.split() for each in stored)
 
 
 def bind(
@@ -91,23 +103,23 @@ def bind(
     return values, bound.arguments.keys() - passed
 
 
-def _digest_arguments(values: dict[str, object]) -> dict[str, bytes]:
+def _digest_arguments(values: dict[str, object]) -> dict[str, Digests]:
     digester = Digester()
-    digests = {}
+    digests: dict[str, Digests] = {}
     for name, value in values.items():
         fields = plain_data.fields_of(value)
         if fields is None or len(fields) > ITEMS_MAX:
-            digests[name] = digester.digest(value)
+            digests[name] = digester.digests(value)
         else:
-            digests[name] = plain_data.digest_of_class(value)
-            digests |= {f"{name}.{field}": digester.digest(item) for field, item in fields.items()}
-    return {name: digest for name, digest in digests.items() if digest != OBJECT}
+            digests[name] = (plain_data.digest_of_class(value),)
+            digests |= {f"{name}.{field}": digester.digests(item) for field, item in fields.items()}
+    return {name: each for name, each in digests.items() if each}
 
 
 @dataclass(frozen=True, slots=True)
 class _Capture:
     value: object
-    digest: bytes
+    digests: Digests
 
 
 class Closure:
@@ -138,11 +150,11 @@ class Closure:
         self._refresh(digester)
         self.object_ids = digester.object_ids
 
-    def digests(self) -> dict[str, bytes]:
+    def digests(self) -> dict[str, Digests]:
         """Return the digests of the inputs that are plain data."""
         self._refresh(Digester())
-        digests = {name: capture.digest for name, capture in self._last_seen.copy().items()}
-        return {name: digest for name, digest in digests.items() if digest != OBJECT and name not in self.variables}
+        captures = self._last_seen.copy().items()
+        return {name: each.digests for name, each in captures if each.digests and name not in self.variables}
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -174,7 +186,7 @@ class Closure:
             elif name in _RECEIVERS:
                 digester.object_ids.add(id(value))
             else:
-                self._last_seen[name] = _Capture(value, digester.digest(value))
+                self._last_seen[name] = _Capture(value, digester.digests(value))
 
     def _find_changes_in_place(self) -> None:
         """Mark the inputs whose contents have changed as variables. This is done once, after the first run.
@@ -184,5 +196,5 @@ class Closure:
         """
         digester = Digester()
         for name, capture in self._last_seen.copy().items():
-            if digester.digest(capture.value) != capture.digest:
+            if digester.digests(capture.value) != capture.digests:
                 self.variables.add(name)

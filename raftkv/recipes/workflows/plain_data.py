@@ -7,6 +7,10 @@ a container that holds an object is compared by its other items.
 The order of a dict or a set does not matter. Nor do the usual effects of a trip through JSON: 1 equals 1.0, a tuple
 equals a list, an enum equals its value, and a UUID equals its text.
 
+A value that holds records has two digests, and two values are the same if they share one. The first digest covers all
+fields. The second leaves out the fields that have their default, because a deployment may add those or change their
+default, and a model may generate them anew for each retry.
+
 `once` stores these digests, so their computation must never change.
 """
 
@@ -36,6 +40,8 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 # Unlike the program's own decimal context, this one never rounds.
 _EXACT: Final = decimal.Context(prec=decimal.MAX_PREC, Emax=decimal.MAX_EMAX, Emin=decimal.MIN_EMIN, traps=[])
 
+type Digests = tuple[bytes, ...]
+
 
 class Digester:
     """Computes digests. It remembers the containers that it has seen, so use a new one after data may have changed.
@@ -48,9 +54,20 @@ class Digester:
         self.object_ids: set[int] = set()
         # The digests of containers by their `id` and depth. An entry keeps its container alive, and so its `id` unique.
         self._known: dict[tuple[int, int], tuple[object, bytes]] = {}
+        # This set gains the class of each record, and saves the tests for scalars.
+        self._container_types: set[type] = {dict, list, tuple}
+        # This is None until a record has been seen, because other data has only one digest.
+        self._without_defaults: _WithoutDefaults | None = None
+
+    def digests(self, value: object) -> Digests:
+        """Return the one or two digests of `value`, or none if it is not plain data."""
+        if (whole := self.digest(value)) == OBJECT:
+            return ()
+        second = whole if self._without_defaults is None else self._without_defaults.digest(value)
+        return (whole,) if second == whole else (whole, second)
 
     def digest(self, value: object, depth: int = 0) -> bytes:
-        """Return the digest of `value`, or `OBJECT` if it is not plain data."""
+        """Return the first digest of `value`, or `OBJECT` if it is not plain data."""
         try:
             digest_directly = _BY_EXACT_TYPE.get(type(value))
             return self._digest(value, depth) if digest_directly is None else digest_directly(value)
@@ -61,7 +78,7 @@ class Digester:
     def _digest(self, value: object, depth: int) -> bytes:
         if issubclass(type(value), Enum):
             return self._digest_member(value, depth)
-        if type(value) not in (dict, list, tuple) and (scalar := _digest_scalar(value)) is not None:
+        if type(value) not in self._container_types and (scalar := _digest_scalar(value)) is not None:
             return scalar
         if depth == DEPTH_MAX:
             return OBJECT
@@ -84,32 +101,15 @@ class Digester:
         if issubclass(kind, (dict, MappingProxyType)):
             return self._digest_items(b"dict", list(value.items()), depth)
         if (fields := fields_of(value)) is not None:
-            left_out = self._defaulted_fields(value, fields, depth)
-            items = [(name, item) for name, item in fields.items() if name not in left_out]
-            return self._digest_items(digest_of_class(value), items, depth)
+            self._container_types.add(kind)
+            return self._digest_items(digest_of_class(value), self._covered(value, fields, depth), depth)
         self.object_ids.add(id(value))
         return OBJECT
 
-    def _defaulted_fields(self, record: Any, fields: dict[str, object], depth: int) -> set[str]:
-        """Return the fields that have their default. A deployment may add those, and a model may generate them."""
-        kind: Any = type(record)
-        defaults: dict[str, object] = {}
-        generated: set[str] = set()
-        if _is_model(kind):
-            declared = kind.model_fields
-            defaults = {name: info.default for name, info in declared.items()}
-            if factories := {name for name, info in declared.items() if info.default_factory is not None}:
-                generated = factories.intersection(generated_fields(record))
-        elif dataclasses.is_dataclass(kind):
-            defaults = {field.name: field.default for field in dataclasses.fields(kind)}
-        # A field without a default has a marker in its place, which is no scalar.
-        return generated | {
-            name
-            for name, default in defaults.items()
-            if type(default) in _BY_EXACT_TYPE
-            and name in fields
-            and self.digest(default) == self.digest(fields[name], depth)
-        }
+    def _covered(self, record: object, fields: dict[str, object], depth: int) -> Iterable[tuple[str, object]]:
+        """Return the fields of `record` that its digest covers."""
+        self._without_defaults = self._without_defaults or _WithoutDefaults()
+        return fields.items()
 
     def _digest_items(self, tag: bytes, items: Iterable[tuple[Any, Any]], depth: int) -> bytes:
         pairs = []
@@ -118,6 +118,43 @@ class Digester:
             name = str(key) if type(key) is int and key.bit_length() <= 128 else key
             pairs.append(self.digest(name, depth) + self.digest(value, depth))
         return combine(tag, sorted(pairs))
+
+
+class _WithoutDefaults(Digester):
+    """Computes the second digest, which leaves out the fields that have their default."""
+
+    def _covered(self, record: object, fields: dict[str, object], depth: int) -> Iterable[tuple[str, object]]:
+        left_out = self.defaulted_fields(record, fields, depth)
+        return [(name, item) for name, item in fields.items() if name not in left_out]
+
+    def defaulted_fields(self, record: Any, fields: dict[str, object], depth: int) -> set[str]:
+        """Return the names of those `fields` of `record` that its creator has left to their default."""
+        kind: Any = type(record)
+        if _is_model(kind):
+            # A model that an ORM has loaded may not know which of its fields were set.
+            was_set = getattr(record, "model_fields_set", fields)
+            return {
+                name
+                for name, info in kind.model_fields.items()
+                if name in fields
+                and name not in was_set
+                # A container may have been filled afterwards, whereas a scalar cannot change in place.
+                and (_is_scalar(fields[name]) or self._is_default(fields[name], info, depth))
+            }
+        # A dataclass does not know which of its fields were set, so each that equals its default counts.
+        declared = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+        return {
+            each.name for each in declared if each.name in fields and self._is_default(fields[each.name], each, depth)
+        }
+
+    def _is_default(self, value: object, field: Any, depth: int) -> bool:
+        """Return whether `value` equals the default of a `field` of a dataclass or a model."""
+        if callable(field.default_factory):
+            # Calling the factory could have side effects, so only an empty container is recognized.
+            return type(value) in (list, dict, set, tuple) and not value
+        if field.default is dataclasses.MISSING:
+            return False
+        return value is field.default or self.digest(value, depth) == self.digest(field.default, depth)
 
 
 def fields_of(value: Any) -> dict[str, object] | None:
@@ -135,7 +172,8 @@ def fields_of(value: Any) -> dict[str, object] | None:
     elif hasattr(kind, "__struct_fields__"):
         names = kind.__struct_fields__
     elif _is_model(kind):
-        declared = {name: item for name, item in vars(value).items() if name in kind.model_fields}
+        known = kind.model_fields
+        declared = {name: item for name, item in vars(value).items() if name in known}
         return declared | (getattr(value, "model_extra", None) or {})
     elif kind is SimpleNamespace:
         return dict(vars(value))
@@ -147,16 +185,9 @@ def fields_of(value: Any) -> dict[str, object] | None:
     return {name: held[name] for name in names if name in held}
 
 
-def generated_fields(record: Any) -> list[str]:
-    """Return the fields that a pydantic model has filled with a default, such as a new UUID or the current time.
-
-    Containers are left out, because they may have been filled afterwards.
-    """
-    # A model that an ORM has loaded may not know which of its fields were set.
-    if not _is_model(type(record)) or not hasattr(record, "model_fields_set"):
-        return []
-    unset = [name for name in type(record).model_fields if name not in record.model_fields_set]
-    return [name for name in unset if _digest_scalar(vars(record).get(name)) is not None]
+def unset_fields(value: object) -> set[str]:
+    """Return the fields that a pydantic model has filled with a default, such as a new UUID or the current time."""
+    return _WithoutDefaults().defaulted_fields(value, fields_of(value) or {}, 0) if _is_model(type(value)) else set()
 
 
 def digest_of_class(record: object) -> bytes:
@@ -172,6 +203,10 @@ def combine(tag: bytes, parts: Iterable[bytes]) -> bytes:
 def as_bytes(text: str) -> bytes:
     """Encode any text, even if it has surrogates."""
     return str.encode(text, errors="surrogatepass")
+
+
+def _is_scalar(value: object) -> bool:
+    return type(value) in _BY_EXACT_TYPE or issubclass(type(value), Enum) or _digest_scalar(value) is not None
 
 
 def _digest_scalar(value: Any) -> bytes | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import itertools
 import json
 import os
 import subprocess
@@ -351,11 +352,65 @@ async def test_defaults_of_nested_models_do_not_make_a_retry_differ(virtual, mak
     first = await order("17", [Line(item="tea")])
 
     assert await order("17", [Line(item="tea")]) == first
-    assert await order("17", [Line(item="tea", amount=1)]) == first
+    assert await order("17", [Line(item="tea", amount=1, id=first)]) == first
     assert await order("17", [later_line(item="tea")]) == first
     for other in (Line(item="tea", amount=2), Line(item="tea", id=uuid.uuid4()), later_line(item="tea", is_gift=True)):
         with pytest.raises(ConditionFailed, match="differs in lines"):
             await order("17", [other])
+
+
+@pytest.mark.parametrize("is_captured", [False, True])
+async def test_a_model_with_a_generated_id_equals_its_copy_from_a_message(virtual, make, is_captured):
+    """The original has generated its `reference`, whereas the copy has read the same value from JSON."""
+    client = make()
+
+    async def pay(id, orders):
+        @once(client, key="id")
+        async def with_capture(id):
+            return len(orders)
+
+        @once(client, key="id")
+        async def with_argument(id, orders):
+            return len(orders)
+
+        return await (with_capture(id) if is_captured else with_argument(id, orders))
+
+    original = Order(cents=5)
+    copy = Order.model_validate_json(original.model_dump_json())
+
+    assert [await pay("a", [original]), await pay("a", [copy]), await pay("a", [Order(cents=5)])] == [1, 1, 1]
+    assert [await pay("b", [copy]), await pay("b", [original])] == [1, 1]
+    assert await is_refused(pay("b", [Order(cents=5, reference=uuid.uuid4())]))
+
+
+def model(**defaults):
+    return pydantic.create_model("Item", sku=str, **{name: (object, each) for name, each in defaults.items()})
+
+
+def record(**defaults):
+    return make_dataclass("Item", ["sku", *((name, object, each) for name, each in defaults.items())])
+
+
+async def test_a_deployment_may_add_or_change_the_default_of_a_nested_field(virtual, make):
+    @once(make(), key="id", name="order")
+    async def order(id, items):
+        pass
+
+    ids = itertools.count()
+
+    async def is_retry(first, second):
+        await order(id := next(ids), [first])
+        return not await is_refused(order(id, [second]))
+
+    for kind, empty in ((model, pydantic.Field(default_factory=list)), (record, field(default_factory=list))):
+        for default in (None, Decimal(0), Currency.EUR, ("a",), empty):
+            assert await is_retry(kind()(sku="tea"), kind(added=default)(sku="tea")), default
+        assert await is_retry(kind(unit="kg")(sku="tea"), kind(unit="g")(sku="tea"))
+        assert await is_retry(kind(unit="kg")(sku="tea", unit="kg"), kind(unit="g")(sku="tea", unit="kg"))
+        assert not await is_retry(kind(unit="kg")(sku="tea", unit="g"), kind(unit="g")(sku="tea", unit="kg"))
+    # Unlike a dataclass, a model knows that each caller has chosen its unit.
+    assert not await is_retry(model(unit="kg")(sku="tea", unit="kg"), model(unit="g")(sku="tea", unit="g"))
+    assert not await is_retry(Order(), with_item(Order()))
 
 
 async def test_the_stored_digests_are_salted_and_outlive_an_upgrade(virtual, make):
@@ -375,7 +430,7 @@ async def test_the_stored_digests_are_salted_and_outlive_an_upgrade(virtual, mak
         "charge.cents": "6622a6869fb4a41b",
         "charge.connection": "9bdb3cc7b23be419",
         "currency": "5d6b98b420ecf73d",
-        "values": "55046470c9c9e92d",
+        "values": "a6262fa8d4affa7d 55046470c9c9e92d",
     }
     assert headers[0]["defaults"] == ["currency"]
     assert set(headers[0]["arguments"].values()).isdisjoint(headers[1]["arguments"].values())
