@@ -3,6 +3,8 @@
 The clients talk to one real node in virtual time. `root` may do anything, and `app` may use the keys under `app/`.
 """
 
+import asyncio
+
 from raftkv import PermissionDenied, Put
 from raftkv.recipes import Saga, Step
 from tests.unit.recipes.trouble.node import start_node_with_users
@@ -31,6 +33,21 @@ async def test_a_role_that_is_edited_as_a_step_ends_does_not_make_the_saga_stuck
 
         assert state.status == "completed"
         assert (await root.get("app/reserved")).version == 1
+
+
+async def test_a_step_may_lack_the_permission_for_its_own_writes_for_a_moment(virtual):
+    """The worker keeps its permission for the saga's keys, and gets the one for `stock` 4 s after the step has run."""
+    await start_node_with_users(virtual)
+    root, app = (virtual.client(user=user, password="secret") for user in ("root", "app"))
+    step = Step(lambda step: step.write(Put("stock", "tea")), name="reserve")
+
+    async with root, app:
+        running = asyncio.create_task(Saga(app, "app/orders", [step]).run("17"))
+        await asyncio.sleep(4)
+        await root.auth.grant_permission("app", "readwrite", "stock")
+
+        assert (await running).status == "completed"
+        assert (await root.get("stock")).version == 1
 
 
 async def test_a_step_that_writes_outside_its_role_makes_the_saga_stuck(virtual):

@@ -48,6 +48,8 @@ PAUSE_MAX_S: Final = 60.0
 STORE_RESULT_WAIT_S: Final = 1.0
 # The time for which a stopping worker tries to store a step's result. It outlasts a failover.
 LATE_SAVE_S: Final = 5.0
+# A role that is being edited must not make a saga stuck, so a step's denied writes are tried again after these pauses.
+PAUSES_AFTER_DENIAL_S: Final = (0, 0.5, 1.5, 3)
 # This many consecutive conflicts count as one failure, so that a step cannot retry forever.
 CONFLICTS_MAX: Final = 100
 # After this many workers have died at one step, assume that the step crashes them.
@@ -190,19 +192,20 @@ class Execution:
         return TooManyConflicts(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
 
     async def _after_success(
-        self, state: SagaState, result: object, attempt: StepAttempt, *, is_retry: bool = False
+        self, state: SagaState, result: object, attempt: StepAttempt, denials: int = 0
     ) -> SagaState | NeedsPerson | None:
         """Store the step's `result`, and return the new state. Return None if a condition of `attempt` fails."""
         try:
             new_state = saga_state.after_success(state, result)
             return new_state if await self._save_result(new_state, attempt) else None
         except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
-            if is_retry or not isinstance(error, AuthError):
+            if denials == len(PAUSES_AFTER_DENIAL_S) or not isinstance(error, AuthError):
                 return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
-        # A role that is being edited must not make the saga stuck. So blame the step's writes only if they are denied
-        # again after this write has shown that the worker may use the saga's own keys.
+        if pause_s := PAUSES_AFTER_DENIAL_S[denials]:
+            await asyncio.sleep(pause_s)
+        # Blame the step's writes only if this write shows that the worker may use the saga's own keys.
         await self._save(state)
-        return await self._after_success(state, result, attempt, is_retry=True)
+        return await self._after_success(state, result, attempt, denials + 1)
 
     async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
         """Store the state and the writes of a successful step. Return False if a condition of `attempt` fails.
