@@ -66,7 +66,18 @@ class Arguments:
         first, changed = header.get("arguments", {}), header.get("changed", {})
         # A default may differ between processes or deployments, but callers who both omit it have asked for the same.
         names = (self._digests.keys() & first.keys()) - self._defaults.intersection(header.get("defaults", ()))
-        return sorted(name for name in names if not _is_same(self._digests[name], first[name], changed.get(name, "")))
+        differing = {name for name in names if not _is_same(self._digests[name], first[name], changed.get(name, ""))}
+        return sorted(differing or self._differently_set(names, set(header.get("defaults", ()))))
+
+    def _differently_set(self, names: set[str], first_defaults: set[str]) -> set[str]:
+        """Return the fields that only one call has set, if each call has set such a field.
+
+        Such calls differ although their values are equal, like two partial updates that each set another field to None.
+        If only one call has set further fields, it may be a full copy of the other.
+        """
+        fields = {name for name in names if "." in name}
+        only_now, only_first = fields & first_defaults, fields & self._defaults
+        return only_now | only_first if only_now and only_first else set()
 
     def differing_captures(self, header: Mapping[str, Any]) -> list[str]:
         """Return the names of the captured values that differ from those of the call that has stored `header`."""

@@ -161,6 +161,7 @@ def fields_of(value: Any) -> dict[str, object] | None:
     """Return the fields of a record by name, or None if `value` is no record.
 
     Fields that the class excludes from comparisons are left out. A class that is compared by identity is no record.
+    Fields that the class does not declare form one dict, because they come from the caller and not from a deployment.
     """
     kind: Any = type(value)
     if kind.__eq__ is object.__eq__:
@@ -174,9 +175,10 @@ def fields_of(value: Any) -> dict[str, object] | None:
     elif _is_model(kind):
         known = kind.model_fields
         declared = {name: item for name, item in vars(value).items() if name in known}
-        return declared | (getattr(value, "model_extra", None) or {})
+        extra = getattr(value, "model_extra", None)
+        return declared if extra is None else declared | {"model_extra": extra}
     elif kind is SimpleNamespace:
-        return dict(vars(value))
+        return {"__dict__": vars(value)}
     else:
         return None
     # Read only what the instance holds, because the attribute of an ORM's class may query the database.

@@ -133,6 +133,10 @@ DIFFERENT = [
     (Order(), Order(cents=6)),
     (Order(), with_item(Order())),
     (Order(coupon="a"), Order(coupon="b")),
+    (Order(), Order(coupon="a")),
+    (SimpleNamespace(cents=5), SimpleNamespace(cents=5, coupon="a")),
+    # These partial updates clear different fields.
+    (Order(pin=None), Order(callback=None)),
     (Order(callback="http://127.0.0.1/a"), Order(callback="http://127.0.0.1/b")),
     (cyclic(5), cyclic(6)),
 ]
