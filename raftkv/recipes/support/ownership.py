@@ -227,6 +227,12 @@ class Ownership:
                 self._mark_released()
         return revision != 0
 
+    async def check_permission(self) -> None:
+        """Raise AuthError if this worker may not write the record. Change nothing, even if the call is cancelled."""
+        # The cluster checks the permissions before the conditions, and these conditions contradict each other.
+        never = (Key(self._record_key).version == 0, Key(self._record_key).version == 1)
+        await self.write(b"", conditions=never)
+
     async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes, unowned_until: float) -> int:
         """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed.
 

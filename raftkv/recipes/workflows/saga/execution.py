@@ -13,6 +13,7 @@ taken over the saga. The writes therefore happen exactly once, even if the step 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
@@ -49,7 +50,8 @@ STORE_RESULT_WAIT_S: Final = 1.0
 # The time for which a stopping worker tries to store a step's result. It outlasts a failover.
 LATE_SAVE_S: Final = 5.0
 # A role that is being edited must not make a saga stuck, so a step's denied writes are tried again after these pauses.
-PAUSES_AFTER_DENIAL_S: Final = (0, 0.5, 1.5, 3)
+# Together, they are shorter than `LATE_SAVE_S`.
+PAUSES_AFTER_DENIAL_S: Final = (0, 0.5, 1.5, 2)
 # This many consecutive conflicts count as one failure, so that a step cannot retry forever.
 CONFLICTS_MAX: Final = 100
 # After this many workers have died at one step, assume that the step crashes them.
@@ -62,6 +64,10 @@ Sleep: TypeAlias = Callable[[float], Awaitable[None]]
 
 class TooManyConflicts(RuntimeError):
     """The step's function has returned `CONFLICTS_MAX` times in a row, but a required condition failed each time."""
+
+
+class WritesDenied(RuntimeError):
+    """The cluster keeps denying a step's writes, although the worker may use the saga's own keys."""
 
 
 class Execution:
@@ -192,20 +198,17 @@ class Execution:
         return TooManyConflicts(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
 
     async def _after_success(
-        self, state: SagaState, result: object, attempt: StepAttempt, denials: int = 0
+        self, state: SagaState, result: object, attempt: StepAttempt
     ) -> SagaState | NeedsPerson | None:
         """Store the step's `result`, and return the new state. Return None if a condition of `attempt` fails."""
         try:
             new_state = saga_state.after_success(state, result)
             return new_state if await self._save_result(new_state, attempt) else None
-        except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
-            if denials == len(PAUSES_AFTER_DENIAL_S) or not isinstance(error, AuthError):
-                return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
-        if pause_s := PAUSES_AFTER_DENIAL_S[denials]:
-            await asyncio.sleep(pause_s)
-        # Blame the step's writes only if this write shows that the worker may use the saga's own keys.
-        await self._save(state)
-        return await self._after_success(state, result, attempt, denials + 1)
+        except AuthError:
+            # The worker may not use the saga's own keys, which is no fault of the step.
+            raise
+        except (TypeError, ValueError, InvalidRequest, LeaseNotFound, WritesDenied) as error:
+            return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
 
     async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
         """Store the state and the writes of a successful step. Return False if a condition of `attempt` fails.
@@ -218,7 +221,7 @@ class Execution:
         save_task = None
         try:
             if is_in_time and not self._is_cancelled():
-                return await self._save(new_state, attempt)
+                return await self._save_step(new_state, attempt)
             save_task = in_background(self._save_in_time(new_state, attempt))
             return await shield(save_task)
         except asyncio.CancelledError:
@@ -232,11 +235,11 @@ class Execution:
             raise
 
     async def _save_in_time(self, new_state: SagaState, attempt: StepAttempt) -> bool:
-        """Call `_save`, but give up after `LATE_SAVE_S`. Log a failure, because the caller may have left."""
+        """Call `_save_step`, but give up after `LATE_SAVE_S`. Log a failure, because the caller may have left."""
         try:
             async with asyncio.timeout(LATE_SAVE_S):
-                return await self._save(new_state, attempt)
-        except (TimeoutError, Unavailable, OutcomeUnknown, Closed) as error:
+                return await self._save_step(new_state, attempt)
+        except (TimeoutError, Unavailable, OutcomeUnknown, Closed, InvalidRequest, WritesDenied) as error:
             reason = str(error) or f"the cluster did not confirm the write within {LATE_SAVE_S:g} s"
             # Closing the client is a way to stop a worker, and may interrupt any step.
             level = logging.WARNING if isinstance(error, Closed) else logging.ERROR
@@ -245,6 +248,24 @@ class Execution:
             if isinstance(error, TimeoutError):
                 raise OutcomeUnknown(reason, code="NO_ANSWER") from None
             raise
+
+    async def _save_step(self, new_state: SagaState, attempt: StepAttempt) -> bool:
+        """Call `_save` for a successful step, and outlast a brief denial of its writes.
+
+        Raises:
+            AuthError: the worker may not use the saga's own keys.
+            WritesDenied: only the step's writes are denied.
+        """
+        for pause_s in PAUSES_AFTER_DENIAL_S:
+            with contextlib.suppress(AuthError):
+                return await self._save(new_state, attempt)
+            await asyncio.sleep(pause_s)
+            with no_deadline():
+                await self._ownership.check_permission()
+        try:
+            return await self._save(new_state, attempt)
+        except AuthError as error:
+            raise WritesDenied(str(error)) from error
 
     async def _save(self, new_state: SagaState, attempt: StepAttempt | None = None) -> bool:
         """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""
