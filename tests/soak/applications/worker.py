@@ -46,6 +46,8 @@ class Application(abc.ABC):
     workers_per_process = 1
     has_guarding_blocks = True
     """Whether the recipe's block guards the writes that omit `guards`."""
+    outage_words = ""
+    """The words that a logged error must have to report an outage, if the application has several recipes."""
     errors: Errors = ()
     """The errors with which the manual lets a fault end `run`. Any other error fails the seed.
 

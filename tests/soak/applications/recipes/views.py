@@ -24,6 +24,8 @@ class Services(Application):
     """Each worker registers itself, and follows the list of all instances."""
 
     errors = (*OUTAGE, LockLost)
+    # `follow` logs the outage too, which must not hide the silence of the registration.
+    outage_words = "cannot re-register"
 
     async def run(self, worker: Worker) -> None:
         registry = Registry(worker.client)
