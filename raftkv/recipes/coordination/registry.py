@@ -54,8 +54,6 @@ from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import overwrite
 from raftkv.recipes.support.worker import Worker
 
-# The pauses between attempts to re-register.
-
 
 @dataclass(frozen=True, slots=True)
 class Instance:
