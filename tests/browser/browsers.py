@@ -6,10 +6,10 @@ import contextlib
 import re
 import shutil
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from playwright.sync_api import Page
+from playwright.sync_api import Locator, Page
 
 from tests.support.commands import Terminal
 
@@ -39,6 +39,26 @@ def chromium_options() -> dict[str, Any]:
 
 def click(page: Page, button: str) -> None:
     page.get_by_role("button", name=button, exact=True).click()
+
+
+def double_click(control: Locator, wait_for_effect: Callable[[], object], second: Locator | None = None) -> None:
+    """Double-click `control`, with the second click only after `wait_for_effect` has seen the effect of the first.
+
+    That is the worst timing. The second click lands on `second`, as if the page had moved it under the pointer, or else
+    on `control` again.
+    """
+    control.click()
+    wait_for_effect()
+    (second or control).hover()
+    control.page.mouse.down(click_count=2)
+    control.page.mouse.up(click_count=2)
+
+
+def record_posts(page: Page) -> list[str]:
+    """Return a list that grows by the name of each request with which the page changes something, such as "put"."""
+    names: list[str] = []
+    page.on("request", lambda sent: names.append(sent.url.rpartition("/")[2]) if sent.method == "POST" else None)
+    return names
 
 
 def url_in(text: str) -> str:

@@ -20,7 +20,7 @@ from playwright.sync_api import Locator, Page, expect
 from raftkv import Client
 from raftkv.local import LocalCluster
 from raftkv.recipes import blocking
-from tests.browser.browsers import click, serving
+from tests.browser.browsers import click, double_click, record_posts, serving
 from tests.support.commands import Terminal, environment
 from tests.support.waiting import until
 
@@ -180,6 +180,32 @@ def test_pausing_stops_scheduled_runs_until_they_are_resumed(page: Page, client:
         click(page, "Resume")
         until(lambda: len(log.read_text().split()) > count)
         expect(page.get_by_role("button", name="Pause")).to_be_visible()
+
+
+def test_a_double_click_or_a_held_key_acts_once(page: Page, client: Client, tmp_path: Path) -> None:
+    """Pause and Resume are one button. Only a new click or a new press of a key may undo what it has just done."""
+    pause, resume = (page.get_by_role("button", name=name) for name in ("Pause", "Resume"))
+    posts = record_posts(page)
+    with jobs_view(page, client, tmp_path, "--allow-writes"), scheduler(client, tmp_path, NOT_SOON):
+        double_click(pause, expect(resume).to_be_enabled, resume)
+        run_now, confirm = (page.get_by_role("button", name=name) for name in ("Run now", "Run the job"))
+        expect(run_now).to_be_enabled()
+        double_click(run_now, expect(confirm).to_be_visible, confirm)
+        click(page, "Cancel")
+        assert posts == ["pause-job"]
+
+        resume.focus()
+        page.keyboard.down("Enter")
+        expect(pause).to_be_enabled()
+        # The key is still down, so this is its automatic repetition.
+        page.keyboard.down("Enter")
+        page.keyboard.up("Enter")
+        assert not blocking.Jobs(client).get(NAME).paused
+
+        page.keyboard.press("Enter")
+        click(page, "Resume")
+        expect(pause).to_be_enabled()
+        assert posts == ["pause-job", "resume-job", "pause-job", "resume-job"]
 
 
 def test_many_jobs_are_paged_and_filtered_on_a_phone_without_the_right_to_write(

@@ -14,7 +14,7 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from raftkv import Client, Put
-from tests.browser.browsers import click, serving
+from tests.browser.browsers import click, double_click, record_posts, serving
 from tests.support.commands import Terminal
 from tests.support.waiting import until
 
@@ -219,6 +219,53 @@ def test_deletions_are_confirmed(page: Page, url: str, client: Client) -> None:
     click(page, "Delete 3 keys")
     expect(names(page)).to_have_text(["f"])
     assert [item.key for item in client.scan("d/")] == [b"d/f"]
+
+
+def test_a_double_click_does_not_pass_a_refusal(page: Page, url: str, client: Client) -> None:
+    """An edit, a deletion and a folder's deletion are each refused between the two clicks of a double click."""
+
+    def double_click_and_cancel(label: str, label_after_refusal: str) -> None:
+        first, second = (page.get_by_role("button", name=name, exact=True) for name in (label, label_after_refusal))
+        double_click(first, expect(page.get_by_role("alert")).to_be_visible, second)
+        # The second click has not even taken the focus, so Enter would not confirm either.
+        expect(second).not_to_be_focused()
+        click(page, "Cancel")
+
+    client.put("twice/key", "old")
+    posts = record_posts(page)
+    visit(page, url, "twice/?key=twice/key")
+    click(page, "Edit")
+    expect(page.get_by_role("textbox", name="Value")).to_be_focused()
+    client.put("twice/key", "unseen by the editor")
+    double_click_and_cancel("Save", "Overwrite")
+
+    click(page, "Delete")
+    expect(page.get_by_role("dialog")).to_be_visible()
+    client.put("twice/key", "unseen by the dialog")
+    double_click_and_cancel("Delete key", "Delete key")
+
+    click(page, "Delete folder")
+    page.get_by_label("Type the prefix").fill("twice/")
+    expect(page.get_by_role("button", name="Delete 1 key")).to_be_enabled()
+    client.put("twice/unseen", "")
+    double_click_and_cancel("Delete 1 key", "Delete 2 keys")
+
+    assert posts == ["put", "delete", "delete-prefix"]
+    assert [item.value for item in client.scan("twice/")] == [b"unseen by the dialog", b""]
+
+
+def test_a_double_click_opens_one_folder_turns_two_pages_and_selects_a_word(
+    page: Page, url: str, client: Client
+) -> None:
+    client.txn().then(*(Put(f"two/a/{number:03}", "one word") for number in range(101))).commit()
+    visit(page, url, "two/")
+    double_click(names(page).first, lambda: expect(names(page)).to_have_count(50))
+    assert page.url.endswith("#keys/two/a/")
+    double_click(page.get_by_role("button", name="Next"), lambda: expect(names(page).first).to_have_text("050"))
+    expect(names(page)).to_have_text(["100"])
+    names(page).click()
+    value(page).dblclick(position={"x": 20, "y": 20})
+    assert page.evaluate("getSelection().toString()") == "one"
 
 
 def test_another_cluster_is_read_only(page: Page, terminal: Terminal, client: Client) -> None:

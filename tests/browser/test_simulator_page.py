@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.browser.browsers import click, serving
+from tests.browser.browsers import click, double_click, serving
 from tests.support.commands import Terminal
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -50,6 +50,18 @@ def test_a_fault_by_hand_changes_the_future_and_can_be_undone(page: Page, url: s
     click(page, "Undo my last action")
     expect(elections).to_have_count(1)
     expect(page.locator(".node.down")).to_have_count(0)
+
+
+def test_a_double_click_on_a_fault_does_not_undo_it(page: Page, url: str) -> None:
+    """The button Kill turns into Restart. The simulator shares these buttons with the page of a live cluster."""
+    page.goto(url)
+    page.get_by_role("link", name="Paxos", exact=True).click()
+    page.get_by_role("button", name="p1, proposer").click()
+    kill, restart = (page.get_by_role("button", name=name, exact=True) for name in ("Kill", "Restart"))
+    double_click(kill, expect(restart).to_be_visible, restart)
+    # The kill is the only action to undo.
+    click(page, "Undo my last action")
+    expect(page.get_by_role("button", name="Undo my last action")).to_be_disabled()
 
 
 def test_paxos_under_a_fault_by_hand(page: Page, url: str) -> None:

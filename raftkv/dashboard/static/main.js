@@ -8,11 +8,13 @@
 // a `${}` or a tag leaves no space.
 import { greet } from "./lib/api.js";
 import { connection } from "./lib/commands.js";
+import { ignoreAccidentalRepeats } from "./lib/repeats.js";
 import { html, render } from "./lib/ui.js";
 import { Empty, Shell } from "./parts/shell.js";
 import { Live } from "./views/live.js";
 import { Simulator } from "./views/simulator.js";
 
+ignoreAccidentalRepeats();
 const root = document.getElementById("app");
 try {
   const hello = await greet();

@@ -3,7 +3,7 @@
 import { html } from "../lib/ui.js";
 import { Button } from "./shell.js";
 
-// Action, label, and the states of a node's process in which it is availableActions.
+// Action, label, the states of a node's process in which it is available, and optionally whether it is repeatable.
 const NODE_ACTIONS = [
   ["kill", "Kill", ["up", "paused", "silent"]],
   ["restart", "Restart", ["down"]],
@@ -54,11 +54,13 @@ export function NodeFaults({ nodes, selected, actions, act, more = [] }) {
   const availableActions = [...NODE_ACTIONS, ...more].filter(
     ([action, , states]) => actions.includes(action) && states.includes(node.process),
   );
+  const button = ([action, label, , repeatable]) =>
+    html`<button data-repeatable=${repeatable} onClick=${() => act([action, node.name])}>${label}</button>`;
   const peers = node.process === "up" && actions.includes("cut") ? nodes.filter((each) => each !== node) : [];
   return html`
     <div class="panel row" role="group" aria-label="Faults of ${node.name}">
       <strong>${node.name}</strong>
-      ${availableActions.map(([action, label]) => html`<button onClick=${() => act([action, node.name])}>${label}</button>`)}
+      ${availableActions.map(button)}
       ${
         peers.length > 0 &&
         html` <span class="row">

@@ -17,9 +17,9 @@ export function usePagedStream(path, query = {}) {
     Boolean(cursor || page.next) &&
     html`
       <div class="row pager" role="group" aria-label="Pages">
-        <${Button} enabled=${cursor} onClick=${goBack}>Previous<//>
+        <${Button} repeatable enabled=${cursor} onClick=${goBack}>Previous<//>
         <span class="muted">Page ${cursors.length + 1}</span>
-        <${Button} enabled=${page.next && page.next !== cursor} onClick=${goForward}>Next<//>
+        <${Button} repeatable enabled=${page.next && page.next !== cursor} onClick=${goForward}>Next<//>
       </div>
     `;
   return { ...page, pager };

@@ -9,8 +9,8 @@ const ICONS = {
   "Step forward": "M12 2h2v12h-2zM2 2v12l9-6z",
 };
 
-const Control = ({ label, kind, onClick }) => html`
-  <button class=${kind} aria-label=${label} title=${label} onClick=${onClick}>
+const Control = ({ label, kind, repeatable, onClick }) => html`
+  <button class=${kind} aria-label=${label} title=${label} data-repeatable=${repeatable} onClick=${onClick}>
     <svg class="icon" viewBox="0 0 16 16"><path d=${ICONS[label]} /></svg>
   </button>
 `;
@@ -23,9 +23,9 @@ export function Transport({ recording, playback }) {
   });
   return html`
     <div class="transport">
-      <${Control} label="Step back" onClick=${playback.back} />
+      <${Control} label="Step back" repeatable onClick=${playback.back} />
       <${Control} label=${playback.playing ? "Stop" : "Play"} kind="primary" onClick=${playback.toggle} />
-      <${Control} label="Step forward" onClick=${playback.forward} />
+      <${Control} label="Step forward" repeatable onClick=${playback.forward} />
       <div class="track">
         <div>${steps.map((step) => step.major && html`<i style=${{ left: percent(step.at, start, end) }}></i>`)}</div>
         <input

@@ -95,9 +95,15 @@ export const Facts = ({ facts }) =>
     )}
   </dl>`;
 
-/** Uses `aria-disabled`, because a button with the `disabled` attribute would lose the keyboard focus. */
-export const Button = ({ enabled, onClick, kind, children }) =>
-  html`<button class=${kind} aria-disabled=${!enabled} onClick=${() => enabled && onClick()}>${children}</button>`;
+/**
+ * Uses `aria-disabled`, because a button with the `disabled` attribute would lose the keyboard focus.
+ * Only a `repeatable` button acts on both clicks of a double click (see `repeats.js`).
+ */
+export const Button = ({ enabled, onClick, kind, repeatable, children }) => html`
+  <button class=${kind} aria-disabled=${!enabled} data-repeatable=${repeatable} onClick=${() => enabled && onClick()}>
+    ${children}
+  </button>
+`;
 
 /** One of a few options, which are pairs of a value and its label. */
 export function Choice({ label, options, value, onChange }) {

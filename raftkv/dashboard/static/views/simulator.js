@@ -21,7 +21,7 @@ const WORDS = {
     refusal: "refusal",
   },
 };
-const WRITE = ["write", "Send a write", ["up"]];
+const WRITE = ["write", "Send a write", ["up"], true];
 const ROLE_ACTIONS = {
   proposer: [["campaign", "Propose now", ["up"]]],
   follower: [["campaign", "Time out now", ["up"]], WRITE],
@@ -77,6 +77,7 @@ function Run({ recording, run, setRun, autoplay }) {
     <div class="row">
       <button
         class="quiet"
+        data-repeatable
         aria-disabled=${!run.actions.length}
         onClick=${() => setRun({ ...run, actions: run.actions.slice(0, -1) })}
       >

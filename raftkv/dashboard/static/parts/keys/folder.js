@@ -146,10 +146,10 @@ export function Folder({ place, live, mayWrite, showsValues, onShowValues, trigg
       ${
         (start || page.next) &&
         html`<div class="row pager" role="group" aria-label="Pages">
-          <${Button} enabled=${start} onClick=${() => goTo({ ...place, start: earlier?.start })}
+          <${Button} repeatable enabled=${start} onClick=${() => goTo({ ...place, start: earlier?.start })}
             >${earlier ? "Previous" : "First page"}<//
           >
-          <${Button} enabled=${page.next} onClick=${goForward}>${search ? "Search further" : "Next"}<//>
+          <${Button} repeatable enabled=${page.next} onClick=${goForward}>${search ? "Search further" : "Next"}<//>
         </div>`
       }
       ${isDeleting && html`<${DeletePrefix} key=${prefix} prefix=${prefix} onDone=${onDone} onClose=${() => setIsDeleting(false)} />`}
