@@ -196,8 +196,27 @@ def test_a_conflict_shows_both_values(page: Page, url: str, client: Client) -> N
     # The focus is not on the button, so that a second Enter overwrites nothing.
     expect(page.get_by_label("Your value")).to_be_focused()
     assert client.get("c/key").value == b"theirs"
+    # The comparison follows further typing, so it shows what Overwrite would write.
+    expect(page.locator("del, ins")).to_have_text(["theirs", "mine"])
+    page.get_by_label("Your value").fill("theirs and mine")
+    expect(page.locator("del, ins")).to_have_text(["theirs", "theirs and mine"])
     click(page, "Overwrite")
-    expect(value(page)).to_have_text("mine")
+    expect(value(page)).to_have_text("theirs and mine")
+
+
+def test_a_new_name_shows_what_its_escapes_make(page: Page, url: str, client: Client) -> None:
+    hint = r"Escapes apply: \xff is one byte, and \\ is one backslash."
+    visit(page, url, "e/?key=")
+    name = page.get_by_role("textbox", name="Key", exact=True)
+    # A backslash that starts no escape stands for itself.
+    name.fill(r"e/a\b")
+    expect(name).to_have_accessible_description(hint)
+    name.fill(r"e/\\share\x64")
+    expect(name).to_have_accessible_description(rf"{hint} The key will be e/\shared (9 bytes).")
+    expect(page.get_by_role("searchbox", name="Search")).to_have_accessible_description(hint)
+    click(page, "Save")
+    expect(page.get_by_text("Version 1")).to_be_visible()
+    assert [item.key for item in client.scan("e/")] == [rb"e/\shared"]
 
 
 def test_deletions_are_confirmed(page: Page, url: str, client: Client) -> None:

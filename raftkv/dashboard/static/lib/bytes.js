@@ -45,6 +45,9 @@ function escaper(hidden) {
 export const keyText = escaper(HIDDEN_IN_KEY);
 export const escapedText = escaper(HIDDEN_IN_VALUE);
 
+export const ESCAPES_HINT = String.raw`Escapes apply: \xff is one byte, and \\ is one backslash.`;
+export const hasEscapes = (text) => text.search(ESCAPE) >= 0;
+
 /** Reverses `keyText` and `escapedText`. */
 export const fromEscaped = (text) =>
   fromText(text).replace(ESCAPE, (_, byte, unit) => (byte ? byteOf(byte) : unit ? fromText(byteOf(unit)) : "\\"));

@@ -40,6 +40,16 @@ export function useFrames(active, onFrame) {
   }, [active]);
 }
 
+/** Returns `value` as it was when it last stayed the same for `ms`, so that costly work waits for a pause in typing. */
+export function useSettled(value, ms) {
+  const [settled, setSettled] = useState(value);
+  useEffect(() => {
+    const timer = setTimeout(() => setSettled(value), ms);
+    return () => clearTimeout(timer);
+  }, [value]);
+  return settled;
+}
+
 /** The part of the address after "#". */
 export function useHash() {
   const [, setHash] = useState();

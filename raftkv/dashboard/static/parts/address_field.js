@@ -1,5 +1,5 @@
 // A field for a part of the address.
-import { fromEscaped, keyText } from "../lib/bytes.js";
+import { ESCAPES_HINT, fromEscaped, keyText } from "../lib/bytes.js";
 import { html, useEffect, useLayoutEffect, useRef } from "../lib/ui.js";
 
 const TYPING_PAUSE_MS = 200;
@@ -29,6 +29,7 @@ export function AddressField({ label, placeholder, bytes, linkFor }) {
     ref=${input}
     aria-label=${label}
     placeholder=${placeholder}
+    title=${ESCAPES_HINT}
     autocapitalize="off"
     spellcheck=${false}
     onInput=${onInput}

@@ -1,11 +1,23 @@
 // The form that creates or edits a key. A save succeeds only if the key is still as the user last saw it.
 import { post, useAction } from "../../lib/api.js";
-import { escapedText, fromEscaped, plainText, toHex, valueBytes, valueText } from "../../lib/bytes.js";
-import { number } from "../../lib/format.js";
+import {
+  escapedText,
+  ESCAPES_HINT,
+  fromEscaped,
+  hasEscapes,
+  keyText,
+  plainText,
+  toHex,
+  valueBytes,
+  valueText,
+} from "../../lib/bytes.js";
+import { number, plural } from "../../lib/format.js";
 import { formatJson, isJson } from "../../lib/json.js";
-import { html, useLayoutEffect, useMemo, useRef, useState } from "../../lib/ui.js";
+import { html, useLayoutEffect, useMemo, useRef, useSettled, useState } from "../../lib/ui.js";
 import { Button, Problem } from "../shell.js";
 import { Difference, FORM_NOTES, Value } from "./value.js";
+
+const COMPARISON_PAUSE_MS = 100; // comparing large values after each keystroke would slow down typing
 
 /** Unsaved edits by key, or by "" for a new key. They outlast the form, so that following a link loses nothing. */
 export const drafts = new Map();
@@ -16,12 +28,39 @@ function conflictText(current, isNew) {
   return `Not saved: ${isNew ? "this key already exists" : "the key has changed since you opened it"}.`;
 }
 
-const Conflict = ({ conflict: { revision, bytes, mine } }) => html`
-  <h3>Stored value, revision ${number(revision)}</h3>
-  <${Value} bytes=${bytes} label="Stored value" />
-  <h3>What your edit would change</h3>
-  <${Difference} before=${bytes} after=${mine} />
-`;
+function Conflict({ draft }) {
+  const { revision, bytes } = draft.conflict;
+  const settledDraft = useSettled(draft, COMPARISON_PAUSE_MS);
+  const mine = useMemo(() => valueBytes(settledDraft), [settledDraft]);
+  return html`
+    <h3>Stored value, revision ${number(revision)}</h3>
+    <${Value} bytes=${bytes} label="Stored value" />
+    <h3>What your edit would change</h3>
+    <${Difference} before=${bytes} after=${mine} />
+  `;
+}
+
+/** The field for a new key's name. If `text` has escapes, it also shows the key that they make. */
+function NameField({ text, onInput }) {
+  const key = fromEscaped(text);
+  const result = html`The key will be <span class="data">${keyText(key)}</span> (${plural(key.length, "byte")}).`;
+  return html`
+    <label>
+      Key
+      <input
+        class="data"
+        aria-describedby="name-hint"
+        autocapitalize="off"
+        spellcheck=${false}
+        value=${text}
+        onInput=${(event) => onInput(event.target.value)}
+      />
+    </label>
+    <p id="name-hint" class="small ${hasEscapes(text) ? "caution" : "muted"}">
+      ${ESCAPES_HINT} ${hasEscapes(text) && result}
+    </p>
+  `;
+}
 
 /** `version` is the one to edit. If `name` is "", the form asks for one, and starts with `suggestedName`. */
 export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
@@ -39,11 +78,9 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
     isBusy,
     error,
   } = useAction(async () => {
-    const bytes = valueBytes(draft);
     const revision = conflict?.revision ?? draft.revision;
-    const answer = await post("put", { key: toHex(key), value: btoa(bytes), revision });
-    if (answer.conflict)
-      return change({ conflict: { ...answer.conflict, bytes: atob(answer.conflict.value), mine: bytes } });
+    const answer = await post("put", { key: toHex(key), value: btoa(valueBytes(draft)), revision });
+    if (answer.conflict) return change({ conflict: { ...answer.conflict, bytes: atob(answer.conflict.value) } });
     drafts.delete(name);
     onSaved(key);
   });
@@ -71,19 +108,7 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
     event.key === "Enter" && (event.ctrlKey || event.metaKey) && maySave && !conflict && save();
   return html`
     <div class="editor" ref=${element} onKeyDown=${saveOnControlEnter}>
-      ${
-        !name &&
-        html`<label>
-          Key
-          <input
-            class="data"
-            autocapitalize="off"
-            spellcheck=${false}
-            value=${nameText}
-            onInput=${(event) => change({ nameText: event.target.value, conflict: null })}
-          />
-        </label>`
-      }
+      ${!name && html`<${NameField} text=${nameText} onInput=${(typed) => change({ nameText: typed, conflict: null })} />`}
       <label for="edited-value">${conflict ? "Your value" : "Value"}</label>
       <textarea
         id="edited-value"
@@ -111,7 +136,7 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
         >
         <button onClick=${cancel}>Cancel</button>
       </div>
-      ${conflict?.revision > 0 && html`<${Conflict} conflict=${conflict} />`}
+      ${conflict?.revision > 0 && html`<${Conflict} draft=${draft} />`}
     </div>
   `;
 }
