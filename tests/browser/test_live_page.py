@@ -292,9 +292,9 @@ def test_the_dashboard_command_finds_all_nodes_from_one(page: Page, terminal: Te
         expect(page.locator("body")).to_have_css("background-color", "rgb(243, 245, 249)")
         page.get_by_role("link", name="Jobs").click()
         expect(page.locator(".empty code")).to_contain_text(f"raftkv --endpoints {client.endpoints[0]} cron hello")
-        page.get_by_role("link", name="Cluster", exact=True).click()
     # The command has ended with the block, which the open page notices.
-    expect(page.get_by_role("alert")).to_contain_text("Has it exited?")
+    expect(page.get_by_role("alert").first).to_contain_text("Has it exited?")
+    expect(page.get_by_text("The page is offline, so this list may be out of date.")).to_be_visible()
 
 
 def test_the_demo_hands_the_cluster_over_to_the_page(page: Page, tmp_path: Path) -> None:

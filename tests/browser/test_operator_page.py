@@ -265,8 +265,28 @@ def test_a_follower_that_is_not_heard_and_a_cluster_without_a_majority(page: Pag
     expect(page.locator("h1")).to_have_text("No leader")
     watched.ask("pause", target="n1,n3")
     expect(detail(page)).to_have_text("An election needs 2 of 3 nodes that reach each other. n1 and n3 are paused.")
-    page.get_by_role("link", name="Leases").click()
-    expect(page.get_by_text("may be out of date")).to_be_visible()
+    notice = page.get_by_text("No leader is reachable, so this list may be out of date.")
+    for view in ("Keys", "Jobs", "Locks", "Leases", "Members"):
+        page.get_by_role("link", name=view, exact=True).click()
+        expect(page.get_by_role("heading", level=1)).to_contain_text(view)
+        expect(notice).to_be_visible()
+    watched.heal()
+    expect(notice).to_have_count(0)
+
+
+def test_an_address_that_names_nothing_shows_nothing_else(page: Page, watched: WatchedCluster) -> None:
+    _, term = true_leader(page, watched)
+    watched.ask("kill", target="leader")
+    watched.story_after(term)
+    address = watched.url.partition("#")[0]
+    page.goto(f"{address}#failovers/999")
+    expect(page.get_by_text("No failover is recorded for this term")).to_be_visible()
+    expect(card(page, "Replay")).to_have_count(0)
+    page.get_by_role("link", name="Show the latest one").click()
+    expect(card(page, "Replay")).to_be_visible()
+    expect(page).to_have_url(re.compile(r"#failovers/\d{1,2}$"))
+    page.goto(f"{address}#lokcs")
+    expect(page.get_by_text("There is no such view")).to_be_visible()
 
 
 def test_a_full_disk_shows_its_alarm(page: Page, watched: WatchedCluster) -> None:

@@ -74,3 +74,12 @@ def test_paxos_under_a_fault_by_hand(page: Page, url: str) -> None:
     page.get_by_role("button", name="p2 learns that coffee is chosen").click()
     expect(page.get_by_role("button", name="p2, proposer")).to_contain_text("learned coffee")
     expect(page.get_by_text("all hold in this run")).to_be_visible()
+
+
+def test_an_unknown_lesson_is_not_replaced_by_another(page: Page, url: str) -> None:
+    page.goto(url)
+    expect(page.get_by_role("slider")).to_be_visible()
+    page.goto(f"{url.partition('#')[0]}#figure-9")
+    expect(page.get_by_text("There is no such lesson")).to_be_visible()
+    page.get_by_role("link", name="Start a lesson").click()
+    expect(page.get_by_role("slider")).to_be_visible()

@@ -83,8 +83,9 @@ export function Empty({ title, command, children }) {
 
 export const Problem = ({ text }) => text && html`<p class="problem" role="alert">${text}</p>`;
 
-export const Staleness = ({ cluster }) =>
-  !cluster.leader && html`<p class="problem">No leader is reachable, so this list may be out of date.</p>`;
+/** Stands in for whatever an address names that does not exist. */
+export const NotFound = ({ title, link, linkText, children }) =>
+  html`<${Empty} title=${title}>${children} <a href=${link}>${linkText}</a><//>`;
 
 export const Facts = ({ facts }) =>
   html`<dl class="facts">

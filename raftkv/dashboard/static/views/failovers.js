@@ -3,16 +3,24 @@ import { download } from "../lib/api.js";
 import { connection } from "../lib/commands.js";
 import { clock } from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/ui.js";
-import { Heading, Problem } from "../parts/shell.js";
+import { Heading, NotFound, Problem } from "../parts/shell.js";
 import { NoStories, Story } from "../parts/story.js";
 
 export function Failovers({ cluster: { stories, measured, actions }, argument }) {
   const [problem, setProblem] = useState("");
-  const story = stories.find((each) => String(each.term) === argument) ?? stories[0];
+  const story = argument ? stories.find((each) => String(each.term) === argument) : stories[0];
   useEffect(() => {
     // A new failover must not replace the story that is being read.
-    if (story && location.hash === "#failovers") location.replace(`#failovers/${story.term}`);
+    if (story && /^#failovers\/?$/.test(location.hash)) location.replace(`#failovers/${story.term}`);
   });
+  if (!story && argument && measured) {
+    return html`
+      <${Heading} title="Failovers" />
+      <${NotFound} title="No failover is recorded for this term" link="#failovers" linkText="Show the latest one">
+        The dashboard keeps only the latest changes of the leader.
+      <//>
+    `;
+  }
   if (!story) {
     return html`
       <${Heading} title="Failovers" />

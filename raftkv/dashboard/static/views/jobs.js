@@ -7,7 +7,7 @@ import { AddressField } from "../parts/address_field.js";
 import { Confirmation } from "../parts/confirmation.js";
 import { usePagedStream } from "../parts/pager.js";
 import { Runs } from "../parts/runs.js";
-import { Button, Card, Choice, Empty, Facts, Heading, Problem, Staleness } from "../parts/shell.js";
+import { Button, Card, Choice, Empty, Facts, Heading, Problem } from "../parts/shell.js";
 
 const linkFor = (prefix) => `#jobs/${toAddress(prefix)}`;
 const process = (name) =>
@@ -117,10 +117,5 @@ function List({ prefix, mayWrite }) {
 }
 
 /** The list is not drawn again for each of the cluster's frames. */
-export function Jobs({ cluster, argument = "", mayWrite }) {
-  const list = useMemo(
-    () => html`<${List} prefix=${fromAddress(argument)} mayWrite=${mayWrite} />`,
-    [argument, mayWrite],
-  );
-  return html`<${Staleness} cluster=${cluster} />${list}`;
-}
+export const Jobs = ({ argument = "", mayWrite }) =>
+  useMemo(() => html`<${List} prefix=${fromAddress(argument)} mayWrite=${mayWrite} />`, [argument, mayWrite]);

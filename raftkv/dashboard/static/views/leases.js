@@ -3,12 +3,13 @@ import { duration, number, percent, plural } from "../lib/format.js";
 import { html } from "../lib/ui.js";
 import { usePagedStream } from "../parts/pager.js";
 import { Revoke } from "../parts/revoke.js";
-import { Card, Empty, Heading, Problem, Staleness, Table } from "../parts/shell.js";
+import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
 const KEYS_COUNTED = 100; // a node stops counting the keys of a lease here
 
-function TimeLeft({ lease, cluster: { at: now, leader } }) {
-  if (lease.ends == null || !leader) return html`<span class="muted small">known only to a leader</span>`;
+function TimeLeft({ lease, cluster: { at: now, leader, isLeaderHidden } }) {
+  if (lease.ends == null || !(leader || isLeaderHidden))
+    return html`<span class="muted small">known only to a leader</span>`;
   const remaining = Math.min(lease.ttl, Math.max(0, lease.ends - now));
   const text = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(seconds));
   return html`
@@ -66,7 +67,8 @@ export function Leases({ cluster, mayWrite }) {
       <td class="data">${lease.id}</td>
       <td>
         ${lease.holdings.map((holding) => html`<${Holding} ...${holding} />`)}
-        ${!lease.keyCount && html`<span class="muted">No keys</span>`}
+        ${lease.hasUnreadableKeys && html`<span class="muted">Has keys that you may not read</span>`}
+        ${!lease.hasUnreadableKeys && !lease.keyCount && html`<span class="muted">No keys</span>`}
       </td>
       <td class="owners">${owners(lease).map((owner) => html`<div class="data">${owner}</div>`)}</td>
       <td><${TimeLeft} ...${{ lease, cluster }} /></td>
@@ -79,7 +81,7 @@ export function Leases({ cluster, mayWrite }) {
   `;
   return html`
     <${Heading} title="Leases" detail="A lease that its client does not renew expires, and its keys are deleted." />
-    <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
+    <${Problem} text=${error} />
     <${Card} title="Leases" kind="leases" aside=${plural(count, "lease")}>
       ${
         count === 0
@@ -139,16 +141,23 @@ function Lock({ lock: { name, kind, limit, holding, queue, more }, leases, clust
   `;
 }
 
+const NoLocks = () => html`
+  <${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">
+    Only locks whose keys you may read are listed. To see a holder and a waiter, run this in two terminals.
+  <//>
+`;
+
 export function Locks({ cluster, mayWrite }) {
-  const { locks, leases = [], count, error, polled, pager } = usePagedStream("locks");
+  const { locks, leases = [], count, mayOmitLocks, error, polled, pager } = usePagedStream("locks");
   const isComplete = !pager && !(polled && count > leases.length);
   return html`
     <${Heading}
       title="Locks and elections"
       detail="Holders and waiters, in order of arrival. A lock's default owner is HOST:PID."
     />
-    <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
-    ${locks?.length === 0 && isComplete && html`<${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">Only locks whose keys you may read are listed. To see a holder and a waiter, run this in two terminals.<//>`}
+    <${Problem} text=${error} />
+    ${mayOmitLocks && html`<p class="muted">You may not read all keys, so there may be locks that are not listed.</p>`}
+    ${locks?.length === 0 && isComplete && (mayOmitLocks ? html`<${Empty} title="No lock that you may read is held" />` : html`<${NoLocks} />`)}
     ${locks?.map((lock) => html`<${Lock} key=${lock.id} ...${{ lock, leases, cluster, mayWrite }} />`)} ${pager}
     ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}
   `;

@@ -7,7 +7,7 @@ import { Flights, Legend, RAFT_WORDS } from "../parts/flights.js";
 import { Logs } from "../parts/logs.js";
 import { Steps, Transport } from "../parts/player.js";
 import { Ring } from "../parts/ring.js";
-import { Card, Choice, Heading, Problem, Shell } from "../parts/shell.js";
+import { Card, Choice, Heading, NotFound, Problem, Shell } from "../parts/shell.js";
 
 const SLOWDOWNS = [200, 50, 10].map((factor) => [factor, `${factor}×`]);
 const EXTENSION_MS = 2000;
@@ -145,12 +145,15 @@ function Lesson({ lesson, seed }) {
 }
 
 export function Simulator({ hello }) {
-  const requestedLesson = useHash();
-  const lesson = Object.hasOwn(hello.lessons, requestedLesson) ? requestedLesson : hello.lesson;
+  const lesson = useHash() || hello.lesson;
   const tabs = Object.entries(hello.lessons).map(([name, title]) => [name, title.split(":")[0]]);
   return html`
     <${Shell} tabs=${tabs} current=${lesson} badge="simulated">
-      <${Lesson} key=${lesson} lesson=${lesson} seed=${hello.seed} />
+      ${
+        Object.hasOwn(hello.lessons, lesson)
+          ? html`<${Lesson} key=${lesson} lesson=${lesson} seed=${hello.seed} />`
+          : html`<${NotFound} title="There is no such lesson" link="#${hello.lesson}" linkText="Start a lesson" />`
+      }
     <//>
   `;
 }
