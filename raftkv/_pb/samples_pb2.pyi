@@ -90,6 +90,7 @@ class Sample(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     HAS_SKIPPED_CHANGES_FIELD_NUMBER: _builtins.int
     LOCKS_FIELD_NUMBER: _builtins.int
+    MAY_OMIT_LOCKS_FIELD_NUMBER: _builtins.int
     LEASE_IDS_FIELD_NUMBER: _builtins.int
     NEW_VERSIONS_FIELD_NUMBER: _builtins.int
     CHANGED_LEASES_FIELD_NUMBER: _builtins.int
@@ -99,6 +100,8 @@ class Sample(_message.Message):
     """For KEYS: the first key of the next page; empty if there is none."""
     has_skipped_changes: _builtins.bool
     """For KEYS: whether this stream has omitted changes because there were too many."""
+    may_omit_locks: _builtins.bool
+    """For LOCKS: whether there are keys that the caller may not read. Locks among them are neither listed nor counted."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -137,13 +140,14 @@ class Sample(_message.Message):
         changes: _abc.Iterable[Global___KeyVersion] | None = ...,
         has_skipped_changes: _builtins.bool = ...,
         locks: _abc.Iterable[Global___SampledLock] | None = ...,
+        may_omit_locks: _builtins.bool = ...,
         lease_ids: _abc.Iterable[_builtins.int] | None = ...,
         new_versions: _abc.Iterable[Global___KeyVersion] | None = ...,
         changed_leases: _abc.Iterable[Global___SampledLease] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_leases", b"changed_leases", "changes", b"changes", "count", b"count", "has_skipped_changes", b"has_skipped_changes", "header", b"header", "lease_ids", b"lease_ids", "locks", b"locks", "new_versions", b"new_versions", "next_key", b"next_key", "version_ids", b"version_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_leases", b"changed_leases", "changes", b"changes", "count", b"count", "has_skipped_changes", b"has_skipped_changes", "header", b"header", "lease_ids", b"lease_ids", "locks", b"locks", "may_omit_locks", b"may_omit_locks", "new_versions", b"new_versions", "next_key", b"next_key", "version_ids", b"version_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -233,12 +237,15 @@ class SampledLease(_message.Message):
     REMAINING_S_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     KEY_COUNT_FIELD_NUMBER: _builtins.int
+    HAS_UNREADABLE_KEYS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     ttl_ms: _builtins.int
     remaining_s: _builtins.float
     """Absent unless the node is the leader, because only the leader times leases."""
     key_count: _builtins.int
-    """For LEASES: how many keys are attached. Counting stops at 100."""
+    """For LEASES: how many of the attached keys the caller may read. Counting stops after 100 attached keys."""
+    has_unreadable_keys: _builtins.bool
+    """For LEASES: whether `keys` and `key_count` leave out keys that the caller may not read."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """For LEASES: the first few attached keys, each cut to 256 bytes."""
@@ -251,10 +258,11 @@ class SampledLease(_message.Message):
         remaining_s: _builtins.float | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         key_count: _builtins.int = ...,
+        has_unreadable_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_s", b"_remaining_s", "remaining_s", b"remaining_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_s", b"_remaining_s", "id", b"id", "key_count", b"key_count", "keys", b"keys", "remaining_s", b"remaining_s", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_s", b"_remaining_s", "has_unreadable_keys", b"has_unreadable_keys", "id", b"id", "key_count", b"key_count", "keys", b"keys", "remaining_s", b"remaining_s", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__remaining_s: _TypeAlias = _typing.Literal["remaining_s"]  # noqa: Y015
     _WhichOneofArgType__remaining_s: _TypeAlias = _typing.Literal["_remaining_s", b"_remaining_s"]  # noqa: Y015

@@ -16,8 +16,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from raftkv.client import AsyncClient, ConfigError, RaftkvError
-from raftkv.dashboard import load, locality
+from raftkv.dashboard import locality
 from raftkv.dashboard.cluster_view import ClusterView
+from raftkv.dashboard.load import RATES, Load
 from raftkv.dashboard.local_faults import LocalFaults
 from raftkv.dashboard.node_feed import NodeFeed
 
@@ -45,8 +46,8 @@ class LiveCluster:
         self.client = connect(endpoints)
         self.view = ClusterView()
         self.faults = LocalFaults(directory, self.client.endpoints, self.view)
-        # The writes per second of the test load, which runs only while a page is open.
-        self.load_rate = load_rate
+        # The test load runs only while a page is open.
+        self.load = Load(self.client, self.view.call_statistics, load_rate)
         # The number of open pages that show a list of keys, jobs, locks or leases.
         self.open_list_count = 0
         self._connect = connect
@@ -68,9 +69,7 @@ class LiveCluster:
                 tasks.create_task(self._follow_members(tasks))
                 tasks.create_task(self.faults.follow())
                 tasks.create_task(self._publish_frames())
-                await load.run_load(
-                    self.client, lambda: self.load_rate if self._page_events else 0, self.view.call_statistics
-                )
+                await self.load.run(is_watched=lambda: bool(self._page_events))
         finally:
             # The page shows itself as offline when it receives an "error" field. A "problem" field would only show a
             # message.
@@ -113,10 +112,11 @@ class LiveCluster:
             await asyncio.sleep(BATCH_DELAY_S)
             self._report_arrived.clear()
             # What the user can choose on the page: the fault actions, and the rate of the test load.
-            controls = {"actions": self.faults.actions, "load": {"rate": self.load_rate, "rates": load.RATES}}
+            load = {"rate": self.load.rate, "rates": RATES, "problem": self.load.problem}
+            controls = {"actions": self.faults.actions, "load": load}
             is_leader_hidden = any(feed.is_leader_hidden for feed in self.view.feeds.values())
             problem = self._error_text or ("This etcd shows its leader only to root." if is_leader_hidden else "")
-            self._publish({**self.view.frame(), **controls, "problem": problem})
+            self._publish({**self.view.frame(), **controls, "problem": problem, "isLeaderHidden": is_leader_hidden})
 
     def _publish(self, frame: dict[str, Any]) -> None:
         self._frame = frame

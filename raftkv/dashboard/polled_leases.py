@@ -39,6 +39,8 @@ class _PolledLease(NamedTuple):
     info: LeaseInfo
     # The `dashboard_time` at which the lease was read, in seconds since 1970.
     read_at: float
+    # If the user may not read all keys of the lease, `info` lists none of them.
+    has_unreadable_keys: bool
 
 
 class _LeaseTracker:
@@ -51,6 +53,8 @@ class _LeaseTracker:
         self._leases: dict[int, _PolledLease] = {}  # by lease id
         # Maps the name of each lock to its row in the browser's table.
         self._locks: dict[bytes, dict[str, Any]] = {}
+        # Whether the user was denied the keys of a lease or of a lock.
+        self._was_denied = False
         # The leases to read at the next update.
         self._stale_ids: set[int] = set()
         # The number of watch events since the last update.
@@ -99,22 +103,21 @@ class _LeaseTracker:
         # Therefore keep the new leases marked as stale, and the next update reads them again.
         self._stale_ids = self._stale_ids - leases.keys()
         changed_leases = [leases[lease_id].info for lease_id in stale_ids if lease_id in leases]
-        infos = await asyncio.gather(*(_read_lease(self._client, lease_id) for lease_id in stale_ids))
-        for lease_id, info in zip(stale_ids, infos, strict=True):
-            if info is None:
+        results = await asyncio.gather(*(_read_lease(self._client, lease_id) for lease_id in stale_ids))
+        for lease_id, lease in zip(stale_ids, results, strict=True):
+            if lease is None:
                 leases.pop(lease_id, None)
                 self._stale_ids.discard(lease_id)
             else:
-                leases[lease_id] = _PolledLease(info, dashboard_time())
-                changed_leases.append(info)
+                leases[lease_id] = lease
+                changed_leases.append(lease.info)
+                self._was_denied |= lease.has_unreadable_keys
         changed_names = {name for info in changed_leases for key in info.keys if (name := _lock_name(key, info.id))}
         names = [
             *(changed_names & self._locks.keys()),
             *sorted(changed_names - self._locks.keys())[: LEASES_SHOWN - len(self._locks)],
         ]
-        self._locks.update(
-            zip(names, await asyncio.gather(*(_read_lock(self._client, name) for name in names)), strict=True)
-        )
+        await asyncio.gather(*map(self._update_lock, names))
         # Keep a lock only if a contender's lease is shown. Otherwise nothing would refresh the lock.
         shown_ids = {f"{lease_id:x}" for lease_id in leases}
         self._locks = {
@@ -124,10 +127,23 @@ class _LeaseTracker:
         }
         return bool(stale_ids)
 
+    async def _update_lock(self, name: bytes) -> None:
+        try:
+            self._locks[name] = await _read_lock(self._client, name)
+        except PermissionDenied:
+            # One lock that the user may not read must not hide all others.
+            self._locks.pop(name, None)
+            self._was_denied = True
+
     def page(self) -> dict[str, Any]:
         """Return the data for the browser."""
         leases = [_lease_row(*self._leases[lease_id]) for lease_id in sorted(self._leases)]
-        return {"count": self.lease_count, "leases": leases, "locks": list(self._locks.values())}
+        return {
+            "count": self.lease_count,
+            "leases": leases,
+            "locks": list(self._locks.values()),
+            "mayOmitLocks": self._was_denied,
+        }
 
 
 async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) -> AsyncGenerator[dict[str, Any]]:
@@ -156,12 +172,13 @@ async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) ->
             task.cancel()
 
 
-async def _read_lease(client: AsyncClient, lease_id: int) -> LeaseInfo | None:
+async def _read_lease(client: AsyncClient, lease_id: int) -> _PolledLease | None:
     try:
-        # The user may not be allowed to read the keys of this lease.
         with contextlib.suppress(PermissionDenied):
-            return await client.lease_info(lease_id, keys=True)
-        return await client.lease_info(lease_id)
+            return _PolledLease(
+                await client.lease_info(lease_id, keys=True), dashboard_time(), has_unreadable_keys=False
+            )
+        return _PolledLease(await client.lease_info(lease_id), dashboard_time(), has_unreadable_keys=True)
     except LeaseNotFound:
         # The lease has just expired or been revoked.
         return None
@@ -173,7 +190,7 @@ def _lock_name(key: bytes, lease_id: int) -> bytes:
     return name if lease_id and suffix == b"%x" % lease_id else b""
 
 
-def _lease_row(lease: LeaseInfo, read_at: float) -> dict[str, Any]:
+def _lease_row(lease: LeaseInfo, read_at: float, has_unreadable_keys: bool) -> dict[str, Any]:
     return {
         "id": f"{lease.id:x}",
         "ttl": lease.granted_s,
@@ -182,6 +199,7 @@ def _lease_row(lease: LeaseInfo, read_at: float) -> dict[str, Any]:
         "keys": [as_text(key) for key in lease.keys[:KEYS_PER_LEASE]],
         "keyIds": [key.hex() for key in lease.keys[:KEYS_PER_LEASE]],
         "keyCount": len(lease.keys),
+        "hasUnreadableKeys": has_unreadable_keys,
     }
 
 

@@ -17,7 +17,7 @@ from starlette.types import Receive, Scope, Send
 
 from raftkv._pb.samples_pb2 import SampleRequest
 from raftkv.client import InvalidRequest, PermissionDenied, RaftkvError
-from raftkv.dashboard import load, sampled_lists
+from raftkv.dashboard import sampled_lists
 from raftkv.dashboard.job_list import JobList
 from raftkv.dashboard.key_routes import Fields, Handler, hex_field, key_reads, key_writes
 from raftkv.dashboard.live import LiveCluster
@@ -103,10 +103,7 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
 
     async def set_load(request: Request) -> Response:
         # The rate is the number of writes per second of the dashboard's test load.
-        rate = (await request.json())["rate"]
-        if rate not in load.RATES:
-            raise ValueError(f"rate: {rate!r} is not one of {load.RATES}")
-        live.load_rate = rate
+        live.load.set_rate((await request.json())["rate"])
         return JSONResponse({})
 
     return [

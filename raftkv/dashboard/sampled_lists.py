@@ -153,6 +153,7 @@ class SampleDecoder:
             "count": sample.count,
             "leases": list(self._leases.values()),
             "locks": locks,
+            "mayOmitLocks": sample.may_omit_locks,
             "next": str(next_offset) if next_offset < sample.count else "",
         }
 
@@ -170,6 +171,7 @@ def _lease_row(lease: SampledLease) -> JsonObject:
         "keys": [as_text(key) for key in lease.keys],
         "keyIds": [key.hex() for key in lease.keys],
         "keyCount": lease.key_count,
+        "hasUnreadableKeys": lease.has_unreadable_keys,
     }
 
 

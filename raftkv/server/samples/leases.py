@@ -49,6 +49,7 @@ class _KeyScan:
     remaining_count: int = KEYS_COUNTED
     # The first `PREVIEW_BYTES` of each of the lease's keys that the client has permission to read.
     previews: list[bytes] = field(default_factory=list)
+    has_unreadable_keys: bool = False
 
 
 class LeaseSampler(Sampler):
@@ -77,8 +78,8 @@ class LeaseSampler(Sampler):
         self._lease_ids: list[int] = []
         # The unfinished scans of the keys attached to leases, by lease id, oldest first.
         self._scans: dict[int, _KeyScan] = {}
-        # The key previews from the last finished scan, by lease id.
-        self._previews: dict[int, list[bytes]] = {}
+        # The last finished scan of each lease, by lease id.
+        self._finished: dict[int, _KeyScan] = {}
         # The ids of the leases that have not changed since the last scan of their keys was queued.
         self._unchanged_ids: set[int] = set()
         # True if the next sample must list the page's leases again and continue the scans of their keys.
@@ -103,11 +104,12 @@ class LeaseSampler(Sampler):
             # The client is up to date.
             return None
         sample = Sample(count=len(machine.leases))
-        self._lease_encoder.encode(sample, [lease_id for lease_id in self._lease_ids if lease_id in self._previews])
+        self._lease_encoder.encode(sample, [lease_id for lease_id in self._lease_ids if lease_id in self._finished])
         for lease in sample.changed_leases:
-            previews = self._previews[lease.id]
-            lease.keys.extend(previews[:KEYS_LISTED])
-            lease.key_count = len(previews)
+            scan = self._finished[lease.id]
+            lease.keys.extend(scan.previews[:KEYS_LISTED])
+            lease.key_count = len(scan.previews)
+            lease.has_unreadable_keys = scan.has_unreadable_keys
         return sample
 
     def _queue_scans(self) -> None:
@@ -115,7 +117,7 @@ class LeaseSampler(Sampler):
         page_ids = set(self._lease_ids)
         self._unchanged_ids &= page_ids
         self._scans = {lease_id: scan for lease_id, scan in self._scans.items() if lease_id in page_ids}
-        self._previews = {lease_id: previews for lease_id, previews in self._previews.items() if lease_id in page_ids}
+        self._finished = {lease_id: scan for lease_id, scan in self._finished.items() if lease_id in page_ids}
         for lease_id in self._lease_ids:
             # If a lease changes while its keys are being scanned, the next scan is queued only after the current one
             # has finished. Restarting the scan instead would keep the scan of a busy lease from ever finishing.
@@ -134,10 +136,12 @@ class LeaseSampler(Sampler):
                 _, user_key = split_attachment(store_key)  # (lease id, user's key)
                 if self._readable_keys.range_containing(user_key):
                     scan.previews.append(user_key[:PREVIEW_BYTES])
+                else:
+                    scan.has_unreadable_keys = True
                 read_bytes += len(user_key)
                 if read_bytes >= READ_BYTES_MAX:
                     scan.next_store_key = store_key + b"\0"
                     return
-            self._previews[lease_id] = self._scans.pop(lease_id).previews
+            self._finished[lease_id] = self._scans.pop(lease_id)
             # Make the encoder send the lease again, with its new keys.
             self._lease_encoder.invalidate(lease_id)

@@ -139,7 +139,7 @@ class LockSampler(Sampler):
         """Return the page, or None if neither its locks nor their leases have changed since the previous call."""
         if not self._has_changed and self._lease_encoder.is_current(self._lease_ids):
             return None
-        sample = Sample(count=len(self._queues))
+        sample = Sample(count=len(self._queues), may_omit_locks=not self._readable_keys.covers_span(b"", None))
         contenders: list[_Contender] = []
         for name in self._sorted_names[self._page]:
             queue = self._queues[name]

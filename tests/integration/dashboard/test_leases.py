@@ -14,6 +14,7 @@ import pytest
 from raftkv import AsyncClient
 from raftkv.dashboard import polled_leases
 from raftkv.local import AsyncLocalCluster
+from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
 pytestmark = pytest.mark.integration
 
@@ -65,3 +66,25 @@ async def test_locks_come_change_and_go(monkeypatch, settings):
         # The first owner's lease ends, which deletes its key.
         await client.revoke_lease(first)
         await read_until(1, {"a": ["two"]})
+
+
+@pytest.fixture
+def node_with_guest(tmp_path):
+    """A node with authentication, and a user `guest` who may read only `guest/`."""
+    with cluster_with_auth("raftkv", tmp_path, 1) as cluster:
+        add_user(cluster, "guest", "guest/")
+        yield cluster
+
+
+@pytest.mark.full
+async def test_a_lease_whose_keys_are_denied_is_not_listed_as_empty(node_with_guest):
+    async with (
+        AsyncClient(node_with_guest.endpoints, timeout=60, **ROOT) as root,
+        AsyncClient(node_with_guest.endpoints, timeout=60, user="guest", password=PASSWORD) as guest,
+        contextlib.aclosing(polled_leases.follow_leases(guest, lambda: 0)) as view,
+    ):
+        empty, secret = [(await root.grant_lease(600)).id for _ in range(2)]
+        await root.put("secret", "", lease=secret)
+        shown = await anext(view)
+    assert {int(row["id"], 16): row["hasUnreadableKeys"] for row in shown["leases"]} == {empty: False, secret: True}
+    assert shown["mayOmitLocks"]

@@ -19,12 +19,13 @@ function absences(nodes, hasLeader) {
   });
 }
 
-export function headline({ nodes, members, leader, at, error }) {
+export function headline({ nodes, members, leader, isLeaderHidden, at, error }) {
   if (error) return { title: "Not connected", detail: `This is the cluster as it was at ${clock(at)}.` };
   const voters = nodes.filter((_, index) => !members[index].is_learner);
   const majority = Math.floor(voters.length / 2) + 1;
   const noun = `${voters.length < nodes.length ? "voter" : "node"}${voters.length > 1 ? "s" : ""}`;
   const others = absences(nodes, Boolean(leader));
+  if (!leader && isLeaderHidden) return { title: "Leader unknown", detail: others.join(" ") };
   if (!leader) {
     const isHidden = voters.filter((node) => node.process === "silent").length >= majority;
     const need = `An election needs ${majority} of ${voters.length} ${noun} that reach each other.`;

@@ -11,7 +11,9 @@ import { Card, Empty, Heading } from "./shell.js";
 export function NoStories({ measured, title, command, children }) {
   return measured
     ? html`<${Empty} title=${title || "No failover recorded yet"} command=${command}>${children}<//>`
-    : html`<${Empty} title="Failovers are not recorded">These nodes do not report their elections to this page.<//>`;
+    : html`<${Empty} title="Failovers are not shown">
+        Only raftkv nodes report their elections and, if authentication is enabled, only to the root role.
+      <//>`;
 }
 
 /** Says which part of the steps counts as the time without a write, and why the rest does not. */

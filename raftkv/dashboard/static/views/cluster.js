@@ -34,6 +34,7 @@ function Requests({ cluster, onLoad }) {
     onLoad && html`<${Choice} label="Test load" options=${options} value=${load.rate} onChange=${onLoad} />`;
   return html`
     <${Card} title="Requests" aside=${choice}>
+      <${Problem} text=${load.problem} />
       ${
         measured
           ? html`<div class="rates">

@@ -42,12 +42,14 @@ function Member({ member, node, cluster: { links, details, conditions, at } }) {
   const ownAlarms = ownConditions.map(({ alarm }) => alarm).filter(Boolean);
   const problems = ownConditions.filter(({ alarm }) => !alarm).map(problem);
   const isFull = ownConditions.some(({ name }) => name === "database_full");
+  // Without a version, the node's status is missing, as it is for a user who may not read it.
+  const none = isUp && own.version && "none";
   const health = {
     Version: own.version,
     Database: database(own, isFull),
     Memory: node.process !== "down" && own.memory && bytes(own.memory),
-    Alarms: warning(ownAlarms.join(", ")) || (isUp && own.version && "none"),
-    Problems: problems.length ? problems : isUp && "none",
+    Alarms: warning(ownAlarms.join(", ")) || none,
+    Problems: problems.length ? problems : none,
     Certificates: certificates(own.certificates, at),
   };
   const consensus = {
