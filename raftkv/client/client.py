@@ -534,6 +534,12 @@ def shared_by[T](client: AsyncClient, make: Callable[[object], T]) -> T:
     return client._context.pool.shared(make)
 
 
+async def wait_for_releases(client: AsyncClient, timeout_s: float) -> None:
+    """Wait up to `timeout_s` for the releases that `client` is sending in the background, as `close` would."""
+    if releases := client._context.pool.tasks.awaited_by_close:
+        await asyncio.wait(releases, timeout=timeout_s)
+
+
 def known_outage(client: AsyncClient) -> str:
     """Return why no call of `client` can succeed now, or "" if a node seems to serve. This sends no request."""
     return client._context.pool.outages.cause()

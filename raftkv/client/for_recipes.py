@@ -11,9 +11,18 @@ from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.client.blocking.stand_in import keep_while_blocked
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.callbacks import call_logged
+from raftkv.client.calls.caller import without_quota_wait
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import retry_delay_s
-from raftkv.client.client import has_close_begun, is_closing, known_outage, notice_shutdown, one_call, shared_by
+from raftkv.client.client import (
+    has_close_begun,
+    is_closing,
+    known_outage,
+    notice_shutdown,
+    one_call,
+    shared_by,
+    wait_for_releases,
+)
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.connections.grace import Role, requests_as
@@ -39,10 +48,11 @@ from raftkv.client.deadline_scope import (
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import Default, check_seconds, repeatable_timeout
 from raftkv.client.slips import must_use
-from raftkv.client.txn import GuardArg, guard_of, guards_of
+from raftkv.client.txn import Bundle, GuardArg, guard_of, guards_of
 
 __all__ = [  # noqa: RUF022 - by subject
     # Helpers that check and convert arguments and values.
+    "Bundle",
     "Decoder",
     "Default",
     "GuardArg",
@@ -75,6 +85,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "keep_while_blocked",
     "lock_queue",
     "outside_blocks",
+    "wait_for_releases",
     # Helpers that enforce the caller's `deadline` block.
     "DeadlineScope",
     "TimeIsUp",
@@ -96,6 +107,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "repeatable_timeout",
     "retry_delay_s",
     "shared_by",
+    "without_quota_wait",
     # Helpers for the blocking versions of the recipes.
     "Block",
     "BlockingBaseLock",

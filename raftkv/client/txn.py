@@ -397,14 +397,33 @@ class Branches:
     def _fill(self, message: kv_pb2.TxnRequest, namespace: Namespace) -> None:
         for comparison in self.when:
             comparison._fill(message.compare.add(), namespace)
-        for op in self.then:
-            _fill_op(message.success.add(), op, namespace)
-        for op in self.otherwise:
-            _fill_op(message.failure.add(), op, namespace)
+        if self.then:
+            _fill_branch(message.success.add, self.then, namespace)
+        if self.otherwise:
+            _fill_branch(message.failure.add, self.otherwise, namespace)
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle(Branches):
+    """Unconditional operations of a recipe. The last one is left out if an earlier bundle of the same branch has it.
+
+    Several bundles can therefore need the same write, although a transaction may not write a key twice.
+    """
 
 
 Op: TypeAlias = Put | Get | Delete | Branches
 """An operation of a transaction."""
+
+
+def _fill_branch(add: Callable[[], kv_pb2.RequestOp], ops: tuple[Op, ...], namespace: Namespace) -> None:
+    tails: tuple[Op, ...] = ()
+    for op in ops:
+        if type(op) is Bundle:
+            if op.then[-1] in tails:
+                _fill_op(add(), Branches(then=op.then[:-1]), namespace)
+                continue
+            tails += op.then[-1:]
+        _fill_op(add(), op, namespace)
 
 
 def _fill_op(message: kv_pb2.RequestOp, op: Op, namespace: Namespace) -> None:

@@ -361,6 +361,11 @@ class BlockingBaseLock(Block):
         """
         self._loop_thread.run(as_coroutine(lambda: self._wrapped.when_lost(callback)))
 
+    def _track_loss(self) -> None:
+        """Create the `lost` event of the current acquisition. Call this only in the loop thread."""
+        self.lost = lost_event_of(self._wrapped._current_acquisition())
+        self._wrapped.when_lost(self.lost.set)
+
     def _acquire(self, acquire: Callable[[], Awaitable[object]], block: OpenBlock | None = None) -> None:
         """Run `acquire` in the loop thread, then create a new `lost` event for this acquisition, and enter `block`."""
         caller = Caller.current()
@@ -379,8 +384,7 @@ class BlockingBaseLock(Block):
             acquisition: Acquisition = lock._current_acquisition()
             if block is not None:
                 lock._begin_block(block)
-            self.lost = lost = lost_event_of(acquisition)
-            lock.when_lost(lost.set)
+            self._track_loss()
             return acquisition
 
         acquisition = self._loop_thread.run(acquire_and_track_loss(), undo=abandon)
