@@ -26,7 +26,10 @@ from raftkv.recipes.coordination.jobs import Jobs
 from raftkv.recipes.coordination.leader_task import LeaderTask
 from raftkv.recipes.coordination.live_settings import LiveSettings
 from raftkv.recipes.coordination.priority_queue import PriorityQueue
-from raftkv.recipes.coordination.queue import Claim, Item, Queue
+from raftkv.recipes.coordination.queue import Queue
+from raftkv.recipes.coordination.queue_claim import Claim
+from raftkv.recipes.coordination.queue_items import Failure, Item, ItemInfo, ItemRefused, QueueCounts, QueueEmpty
+from raftkv.recipes.coordination.queue_worker import current_claim
 from raftkv.recipes.coordination.read_write_lock import ReadLock, ReadWriteLock, WriteLock
 from raftkv.recipes.coordination.registry import Instance, Registration, Registry
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
@@ -66,12 +69,15 @@ __all__ = [
     "DoubleBarrier",
     "DualContextManager",
     "EventLog",
+    "Failure",
     "FollowedKeys",
     "HybridClock",
     "IdParts",
     "Ids",
     "Instance",
     "Item",
+    "ItemInfo",
+    "ItemRefused",
     "Job",
     "JobFailed",
     "JobGroup",
@@ -87,6 +93,8 @@ __all__ = [
     "Permit",
     "PriorityQueue",
     "Queue",
+    "QueueCounts",
+    "QueueEmpty",
     "RateLimit",
     "ReadLock",
     "ReadWriteLock",
@@ -110,6 +118,7 @@ __all__ = [
     "VersionConflict",
     "WriteLock",
     "current_attempt",
+    "current_claim",
     "deadline",
     "follow",
     "once",

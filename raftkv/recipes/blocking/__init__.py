@@ -24,12 +24,8 @@ from __future__ import annotations
 from raftkv.recipes.blocking.cache import Cache, KeyCache
 from raftkv.recipes.blocking.coordination import (
     Barrier,
-    BlockingClaim,
-    BlockingHolding,
     Counter,
     DoubleBarrier,
-    PriorityQueue,
-    Queue,
     ReadWriteLock,
     Registration,
     Registry,
@@ -37,18 +33,20 @@ from raftkv.recipes.blocking.coordination import (
     follow,
 )
 from raftkv.recipes.blocking.event_log import EventLog
+from raftkv.recipes.blocking.holding import BlockingHolding
 from raftkv.recipes.blocking.idempotency import once
 from raftkv.recipes.blocking.ids import Ids
 from raftkv.recipes.blocking.jobs import JobGroup, Jobs
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.live_settings import LiveSettings
+from raftkv.recipes.blocking.queue import BlockingClaim, PriorityQueue, Queue, current_claim
 from raftkv.recipes.blocking.saga import Saga
 from raftkv.recipes.blocking.sharded_task import ShardedTask
 from raftkv.recipes.blocking.tasks import LeaderTask, ScheduledTask
 from raftkv.recipes.caches.base_cache import CacheOptions, CacheStats
 from raftkv.recipes.coordination.following import FollowedKeys
 from raftkv.recipes.coordination.job_records import Job, JobFailed, JobPlan, JobRun
-from raftkv.recipes.coordination.queue import Item
+from raftkv.recipes.coordination.queue_items import Failure, Item, ItemInfo, ItemRefused, QueueCounts, QueueEmpty
 from raftkv.recipes.coordination.registry import Instance
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
@@ -83,12 +81,15 @@ __all__ = [
     "DoubleBarrier",
     "DualContextManager",
     "EventLog",
+    "Failure",
     "FollowedKeys",
     "HybridClock",
     "IdParts",
     "Ids",
     "Instance",
     "Item",
+    "ItemInfo",
+    "ItemRefused",
     "Job",
     "JobFailed",
     "JobGroup",
@@ -103,6 +104,8 @@ __all__ = [
     "NeedsPerson",
     "PriorityQueue",
     "Queue",
+    "QueueCounts",
+    "QueueEmpty",
     "RateLimit",
     "ReadWriteLock",
     "Registration",
@@ -124,6 +127,7 @@ __all__ = [
     "Timestamp",
     "VersionConflict",
     "current_attempt",
+    "current_claim",
     "deadline",
     "follow",
     "once",

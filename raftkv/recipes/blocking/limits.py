@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from raftkv.client import Client, Duration, KeyValue, Text
 from raftkv.client.for_recipes import Wrapper
 from raftkv.recipes.blocking.context_adapter import BlockingContext
-from raftkv.recipes.blocking.coordination import BlockingHolding
+from raftkv.recipes.blocking.holding import BlockingHolding
 from raftkv.recipes.coordination import bulkhead
 from raftkv.recipes.resilience import rate_limit, shared_breaker
 from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker

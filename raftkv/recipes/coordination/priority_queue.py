@@ -9,9 +9,9 @@ Priorities range from 0 to 65,535. The default is 32,768.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from raftkv.client import DEFAULT, ConfigError, Duration, Text, TimeoutArg
+from raftkv.client import DEFAULT, Branches, ConfigError, Duration, TimeoutArg
 from raftkv.recipes.coordination.queue import Queue
 
 # The priority is limited because an item's key holds it as four hex digits.
@@ -42,7 +42,7 @@ class PriorityQueue(Queue):
     _key_kind = "priority-queue"
 
     async def put(
-        self, value: Text, *, priority: int = PRIORITY_DEFAULT, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT
+        self, value: Any, *, priority: int = PRIORITY_DEFAULT, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT
     ) -> bytes:
         """Add an item. Return its id.
 
@@ -54,6 +54,15 @@ class PriorityQueue(Queue):
             ConfigError: the priority is out of range.
             OutcomeUnknown, Unavailable, InvalidRequest: as in `Queue.put`.
         """
-        if type(priority) is not int or not 0 <= priority <= PRIORITY_MAX:
-            raise ConfigError("priority", f"{priority!r} is not a whole number from 0 to {PRIORITY_MAX}")
-        return await self._put(b"%04x" % priority, value, delay, timeout)
+        return await self._put(priority_in_id(priority), self._encode(value), delay, timeout)
+
+    async def put_op(self, value: Any, *, priority: int = PRIORITY_DEFAULT, timeout: TimeoutArg = DEFAULT) -> Branches:
+        """Return an operation that adds an item with this `priority`, as `Queue.put_op` does."""
+        return await self._put_op(priority_in_id(priority), self._encode(value), timeout)
+
+
+def priority_in_id(priority: int) -> bytes:
+    """Return `priority` as an item's id holds it. Raise ConfigError if it is out of range."""
+    if type(priority) is not int or not 0 <= priority <= PRIORITY_MAX:
+        raise ConfigError("priority", f"{priority!r} is not a whole number from 0 to {PRIORITY_MAX}")
+    return b"%04x" % priority

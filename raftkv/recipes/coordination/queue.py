@@ -1,22 +1,14 @@
 """`Queue`: a distributed FIFO queue. Each item goes to one consumer.
 
-An item id is `<priority>/<revision before the put><random suffix>`. The priority is always 0, except in the subclass
-`PriorityQueue`. The queue uses these keys:
+The modules beside this one hold its parts:
 
-    <name>/.queue/all/item/<item id>        an item
-    <name>/.queue/all/claim/<item id>       its claim, bound to a lease; an item without a claim is *free*
-    <name>/.queue/line/<lease id in hex>    a consumer that is waiting in line
-    <name>/.queue/spare                     room for a claim under a quota; see `keep_room`
-    <name>/.queue/dlq/...                   the dead letters, with keys like those under `all/`
-
-Each claim also rewrites the item, so the item's version counts its deliveries. An item is delayed by a claim whose
-lease nobody renews.
-
-Each `put` first reads the cluster's revision linearizably, and includes that revision in the item's key. If put A
-completes before put B starts, A's item therefore sorts first among equal priorities. A shared counter would give the
-same order, but all producers would contend for it.
-
-`queue_line` describes how consumers wait for an item.
+    queue_keys      the keys, and the ids that order the items
+    queue_line      how consumers wait for an item
+    queue_claim     how a consumer takes an item, and finishes it or gives it up
+    queue_records   the records of failures
+    queue_worker    the loop of `work`
+    queue_listing   the counts and pages
+    queue_repairs   retries and removals
 """
 
 from __future__ import annotations
@@ -24,61 +16,57 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import inspect
 import logging
-import secrets
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
     Branches,
-    Closed,
-    DeadlineExceeded,
+    ConfigError,
     Delete,
     Duration,
     Event,
     Get,
-    InvalidRequest,
     Key,
     KeyValue,
-    LockLost,
     Op,
-    OutcomeUnknown,
     Put,
     RaftkvError,
-    RangeResult,
     Text,
     TimeoutArg,
     Unavailable,
 )
 from raftkv.client.for_recipes import (
-    Decoder,
-    LeaseScope,
-    Role,
+    Bundle,
     SharedLease,
     cancel_on_caller_deadline,
     check_seconds,
-    is_closing,
-    keep_while_blocked,
     must_use,
-    no_deadline,
-    notice_shutdown,
     one_call,
-    requests_as,
+    shared_by,
+    to_bytes,
 )
-from raftkv.common.prefixes import prefix_end
 from raftkv.common.shield import shield
-from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S, ItemWait, request_limit_s
-from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.coordination import queue_listing
+from raftkv.recipes.coordination.queue_claim import DELAY_SLACK, Claim
+from raftkv.recipes.coordination.queue_items import EncodedItem, Item, ItemInfo, ItemState, QueueCounts
+from raftkv.recipes.coordination.queue_keys import DEAD, LIVE, Part, RisingSuffixes, new_id
+from raftkv.recipes.coordination.queue_line import ItemWait, request_limit_s
+from raftkv.recipes.coordination.queue_records import first_record, sweep_if_due
+from raftkv.recipes.coordination.queue_repairs import Repairs
+from raftkv.recipes.coordination.queue_worker import QueueWorker, claim_in_work, stop_workers
+from raftkv.recipes.support.background import call_in_own_task
+from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.failures import TroubleLog
-from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
-from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.timed_wait import TimedWait, raise_after
-from raftkv.recipes.support.transactions import keep_room, write_timeout
+from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
+from raftkv.recipes.support.timed_wait import TimedWait
+from raftkv.recipes.support.transactions import ranges_of
 from raftkv.recipes.support.waiting import Deadline
 
 T = TypeVar("T")
@@ -88,38 +76,16 @@ PUT_BACK_PAUSE_S: Final = 0.5
 PUT_BACK_WAIT_S: Final = 5.0
 # The initial page size in the search for an unclaimed item.
 INITIAL_PAGE_SIZE: Final = 32
-# The size of the value of the spare key, which reserves space in a quota for a claim. This size is enough for a claim
-# whose `owner` has 200 bytes.
-SPARE_BYTES: Final = 256
-DELAY_SLACK: Final = 0.02
-# `Claim.done` also updates the key that reserves quota for a claim, unless the caller passes more than this many
-# operations. The transaction might then exceed the limit on operations.
-OPS_WITH_SPARE_MAX: Final = 100
 DELIVERIES_MAX: Final = 1_000_000
-
-
-@dataclass(frozen=True, slots=True)
-class Item:
-    """An item of a queue."""
-
-    id: bytes
-    """Items with smaller ids are handed out first."""
-    value: bytes
-
-    @property
-    def text(self) -> str:
-        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
-        return self.value.decode()
-
-    def decode(self, codec: Decoder[T]) -> T:
-        """Decode the item's value with `codec` and return the result, as in `item.decode(Json(Order))`."""
-        return codec.loads(self.value)
+PAGE_SIZE_MAX: Final = 1000
+PLAIN_PRIORITY: Final = b"0"
+STATES: Final = ("waiting", "claimed", "delayed", "dead")
 
 
 class Queue(Named):
     """A first-in, first-out work queue that gives each item to one consumer. A consumer chooses its guarantee:
 
-    - At least once: `take` claims an item, and removes it only if the `async with` body succeeds. If the body raises or
+    - At least once: `work` and `take` claim an item, and remove it only if your code succeeds. If your code raises or
       the process dies, the item is delivered again.
     - Exactly once, for results that are stored in the cluster: `job.done(...)` writes the results and removes the
       claimed item in one transaction.
@@ -141,58 +107,86 @@ class Queue(Named):
         retry_delay: after a consumer has failed or released its claim, the item waits this many seconds while later
             items are handed out. During that time, the cluster still accepts writes that are guarded by the failed
             claim. Ctrl-C and `sys.exit` free the item at once, and a dead consumer's item is free after the claim's
-            `ttl`.
+            `ttl`. By default the item does not wait, except for 5 seconds under `work` without `max_deliveries`.
         max_deliveries: an item that was taken this many times without success moves to `dead_letters`. A delivery that
             ends in a crash or a cancellation counts too. None means no limit.
+        codec: encodes the values that you put, and decodes the `value` of each item, for example `Json(Mail)`. Without
+            a codec, you put text or bytes, and get bytes.
 
     If the queue's prefix has a quota, the queue reserves one key and 300 bytes of the quota for a claim. When the quota
     is full, consumers take turns to use this reserve, so an item that waits for its `retry_delay` blocks the other
     items. Each idle consumer also uses one key of the quota. The reserve is lost if a consumer dies while the prefix is
     over its quota, or if other writers fill the quota. Consumers then log a warning and wait. To unblock them, raise
-    the quota, or remove items with `get`.
+    the quota, or remove items. The record of an item's last failure uses one key too. It is left out if it does not
+    fit, and deleted if a claim needs its room.
     """
 
     # The queue's keys start with `<name>/.queue/`.
     _key_kind = "queue"
+    # A pickle of an earlier version lacks the following attributes.
+    _codec: Codec | None = None
+    # The function that decodes an item, if the queue has a codec.
+    _loads: Callable[[bytes], Any] | None = None
+    # The queue whose `dead_letters` this object is.
+    _parent: Queue | None = None
+    _is_stopped = False
 
     def __init__(
-        self, client: AsyncClient, name: Text, *, retry_delay: Duration = 0.0, max_deliveries: int | None = None
+        self,
+        client: AsyncClient,
+        name: Text,
+        *,
+        retry_delay: Duration | None = None,
+        max_deliveries: int | None = None,
+        codec: Codec | None = None,
     ) -> None:
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
-        self._retry_delay_s = check_seconds("retry_delay", retry_delay, allow_zero=True)
+        self._retry_delay_s = (
+            None if retry_delay is None else check_seconds("retry_delay", retry_delay, allow_zero=True)
+        )
         self._max_deliveries = max_deliveries
         if max_deliveries is not None:
             check_count("max_deliveries", max_deliveries, DELIVERIES_MAX)
+        if codec is not None:
+            if not (hasattr(codec, "dumps") and hasattr(codec, "loads")):
+                raise ConfigError("codec", f"{codec!r} needs `dumps` and `loads`; for a type T, pass raftkv.Json(T)")
+            self._codec, self._loads = codec, codec.loads
         self._key_prefix = recipe_key_prefix(name, kind=self._key_kind)
-        self._spare_key = self._key_prefix + b"spare"
-        self._use_keys(b"all/", b"line")
+        # This prefix covers both items and claims, so that one watch sees both.
+        self._watch_prefix = self._key_prefix + LIVE
 
     @cached_property
     def _trouble(self) -> TroubleLog:
         return TroubleLog(f"raftkv queue {self._name!r}", "takes no items for now")
 
-    def _use_keys(self, part: bytes, line: bytes) -> None:
-        # This prefix covers both items and claims, so that one watch sees both.
-        self._watch_prefix = self._key_prefix + part
-        self._items_prefix = self._watch_prefix + b"item/"
-        self._claims_prefix = self._watch_prefix + b"claim/"
-        self._line_lock_name = self._key_prefix + line
+    @property
+    def _part(self) -> Part:
+        return Part(self._key_prefix, self._watch_prefix.removeprefix(self._key_prefix))
+
+    @property
+    def _original(self) -> Queue:
+        return self._parent or self
+
+    @property
+    def _repairs(self) -> Repairs:
+        return Repairs(self._client, self._part.live, f"queue {self._name!r}")
 
     @property
     def dead_letters(self) -> Self:
-        """The queue of the items that have reached `max_deliveries`. They keep their ids, and stay until taken."""
+        """The queue of the items that were given up. They keep their ids, and stay until taken, retried or removed."""
         queue = copy.copy(self)
         queue._max_deliveries = None
-        # "dlq/" has the same length as "all/", so that moving an item to the dead letters needs no additional quota.
-        queue._use_keys(b"dlq/", b"dlq-line")
+        queue._parent = self._original
+        queue._watch_prefix = self._key_prefix + DEAD
         return queue
 
-    async def put(self, value: Text, *, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT) -> bytes:
+    async def put(self, value: Any, *, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT) -> bytes:
         """Add an item. Return its id.
 
         Args:
+            value: text or bytes, or whatever the queue's `codec` encodes.
             delay: hand out the item only after this many seconds, or up to 4% later. A delay is timed by a lease, which
                 has a minimum TTL and expires about half a second late, so the shortest delay is about 2.5 seconds.
 
@@ -200,28 +194,46 @@ class Queue(Named):
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.
         """
-        return await self._put(b"0", value, delay, timeout)
+        return await self._put(PLAIN_PRIORITY, self._encode(value), delay, timeout)
 
-    async def _put(self, priority: bytes, value: Text, delay: Duration, timeout: TimeoutArg) -> bytes:
+    async def put_op(self, value: Any, *, timeout: TimeoutArg = DEFAULT) -> Branches:
+        """Return an operation that adds an item, for a transaction, `job.done` or `attempt.write`.
+
+        This call only reads the item's place in the queue, so the items keep the order of the calls. Commit the
+        operation once, through a client with the queue's namespace.
+        """
+        return await self._put_op(PLAIN_PRIORITY, self._encode(value), timeout)
+
+    def _encode(self, value: Any) -> bytes:
+        return to_bytes(value, "value") if self._codec is None else encode(self._codec, value, "the item")
+
+    async def _read_revision(self, timeout: TimeoutArg) -> int:
+        found = await self._client.range(self._part.items, count_only=True, serializable=False, timeout=timeout)
+        return found.revision
+
+    async def _put(self, priority: bytes, data: bytes, delay: Duration, timeout: TimeoutArg) -> bytes:
         delay_s = check_seconds("delay", delay, allow_zero=True)
+        part = self._part
         with one_call(self._client):
-            read_result = await self._client.range(
-                self._items_prefix, count_only=True, serializable=False, timeout=timeout
-            )
-            id = b"%s/%016x%s" % (priority, read_result.revision, secrets.token_hex(8).encode())
-            ops = (Put(self._items_prefix + id, value), keep_room(self._spare_key, SPARE_BYTES))
+            id = new_id(priority, await self._read_revision(timeout))
+            ops = (Put(part.items + id, data), part.keep_room())
 
             async def write(lease: SharedLease) -> None:
-                delaying = (Put(self._claims_prefix + id, lease=lease.id),) if lease.id else ()
+                delaying = (Put(part.claims + id, lease=lease.id),) if lease.id else ()
                 await self._client.commit(Branches(then=(*ops, *delaying)), guards=(), timeout=timeout)
 
             await RetentionLeases(self._client, delay_s or None, DELAY_SLACK).write(write)
         return id
 
+    async def _put_op(self, priority: bytes, data: bytes, timeout: TimeoutArg) -> Branches:
+        part = self._part
+        id = new_id(priority, await self._read_revision(timeout), shared_by(self._client, RisingSuffixes).next())
+        return Bundle(then=(Put(part.items + id, data), part.keep_room()))
+
     async def size(self, *, timeout: TimeoutArg = DEFAULT) -> int:
         """Return how many items there are, including those that are claimed or delayed."""
         read_result = await self._client.range(
-            self._items_prefix, prefix=True, count_only=True, serializable=False, timeout=timeout
+            self._part.items, prefix=True, count_only=True, serializable=False, timeout=timeout
         )
         return read_result.count
 
@@ -263,15 +275,14 @@ class Queue(Named):
 
     async def _remove_if_free(self, item: KeyValue) -> Item | None:
         """Remove and return an item. Return None if another consumer has claimed or removed it."""
+        part = self._part
+        id = part.id_of(item)
         exists = Key(item.key).create_revision == item.create_revision
-        is_free = Key(self._claim_of(item.key)).create_revision == 0
-        ops = (Get(item.key), Delete(item.key), Delete(self._spare_key))
+        is_free = Key(part.claims + id).create_revision == 0
+        record = (Delete(part.errors + id),) if item.version > 1 or part.is_dead else ()
+        ops: tuple[Op, ...] = (Get(item.key), Delete(item.key), Delete(part.spare), *record)
         result = await self._client.commit(Branches(when=(exists, is_free), then=ops), guards=())
-        if not result.succeeded:
-            return None
-        read_result = result.results[0]
-        assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
-        return self._item(read_result.items[0])
+        return self._item(id, ranges_of(result)[0].items[0].value) if result.succeeded else None
 
     def _put_back(self, removal: Item | asyncio.Task[Item | None]) -> None:
         """Undo an interrupted `get` in the background. `removal` is the removed item or the task that removes it."""
@@ -282,7 +293,7 @@ class Queue(Named):
                 while item is not None:
                     # Do not retry after an unknown outcome: a second put could deliver the item twice.
                     with contextlib.suppress(Unavailable):
-                        await self._client.put(self._items_prefix + item.id, item.value, guards=())
+                        await self._client.put(self._part.items + item.id, item.data, guards=())
                         return
                     await asyncio.sleep(PUT_BACK_PAUSE_S)
             except RaftkvError as error:
@@ -295,23 +306,108 @@ class Queue(Named):
 
         Args:
             ttl: seconds after which the item of an unresponsive consumer becomes available again.
-            owner: stored as the value of the claim's key, to show who has the item.
-            timeout: seconds to wait for an item before LockTimeout is raised; None waits forever. A last look for an
+            owner: shows who has the item; by default `HOST:PID`.
+            timeout: seconds to wait for an item before QueueEmpty is raised; None waits forever. A last look for an
                 item may take a second longer. If the claim's lease ends during the wait, the claim gets a new one.
         """
         return must_use(Claim(self._client, self, self._name, ttl, owner, timeout))
 
-    def _item(self, found: KeyValue) -> Item:
-        """Return the item that is stored in this key."""
-        return Item(found.key.removeprefix(self._items_prefix), found.value)
+    async def work(self, function: Callable[[Any], object], *, ttl: Duration = 10.0, owner: Text = b"") -> None:
+        """Await `function` with the value of each item, one item at a time, until `stop` or the client's `close`.
+
+        The item is removed if `function` returns. If `function` raises or the item cannot be decoded, the failure is
+        logged and recorded, and the item is delivered again. `ItemRefused` makes it a dead letter at once. `function`
+        runs in the block of the item's claim, which `current_claim` returns, and is cancelled if that claim is lost or
+        this call is cancelled. If the cluster is unreachable or full, the worker logs that and keeps trying.
+
+        SIGTERM acts like `stop`, provided that the main thread runs the worker and the application does not handle the
+        signal. The process then exits once the current item is finished, or after 20 s.
+
+        Args:
+            ttl, owner: as in `take`.
+        Raises:
+            AuthError: the cluster denies access to the queue.
+        """
+        check_runs_when_called("function", function)
+
+        async def call(claim: Claim) -> None:
+            claim_in_work.set(claim)
+            if inspect.isawaitable(result := function(claim.value)):
+                await result
+
+        await QueueWorker(self, lambda claim: call_in_own_task(partial(call, claim)), ttl, owner).run()
+
+    def stop(self) -> None:
+        """Make `work` return after its current item, or at once if it is idle. Later calls of `work` return at once.
+
+        This affects only the workers of this object. Callable from any thread, and from a signal handler.
+        """
+        self._original._is_stopped = True
+        stop_workers(self._original)
+
+    async def counts(self) -> QueueCounts:
+        """Return how many items are waiting, claimed, delayed and dead."""
+        return await queue_listing.count_items(self._client, self._part.live)
+
+    async def items(
+        self, state: ItemState | None = None, *, after: Text = b"", limit: int = 100, values: bool = True
+    ) -> tuple[ItemInfo, ...]:
+        """Return a page of items in the queue's order, with their deliveries and their last failures.
+
+        Args:
+            state: "waiting", "claimed", "delayed" or "dead". None lists the items that `size` counts.
+            after: the id of the last item of the previous page. The page after the last one is empty.
+            limit: the most items to return, up to 1,000.
+            values: whether to read the items' values. Without them, each item's `data` is empty.
+        """
+        if state is not None and state not in STATES:
+            raise ConfigError("state", f"{state!r} is not one of {', '.join(STATES)}")
+        check_count("limit", limit, PAGE_SIZE_MAX)
+        part = self._part if state is None else self._part.dead if state == "dead" else self._part.live
+        page = await queue_listing.read_page(self._client, part, state, to_bytes(after, "after"), limit, values=values)
+        return await queue_listing.describe(self._client, page, self._item)
+
+    async def info(self, id: Text) -> ItemInfo | None:
+        """Return the item or the dead letter with this id, as `items` does, or None if it does not exist."""
+        stored, _ = await queue_listing.read_item(self._client, self._part.live, to_bytes(id, "id"))
+        return None if stored is None else (await queue_listing.describe(self._client, [stored], self._item))[0]
+
+    async def retry(self, id: Text, *, value: Any = DEFAULT, force: bool = False) -> bytes:
+        """Move a dead letter or any other item to the end of the queue, in one transaction. Return its new id.
+
+        The item keeps its priority, and its deliveries are counted anew.
+
+        Args:
+            value: replaces the item's value.
+            force: also retry an item that is claimed. Its consumer loses the claim.
+        Raises:
+            ConditionFailed: the item does not exist (code NO_SUCH_ITEM), or is claimed (code ITEM_CLAIMED).
+        """
+        data = None if value is DEFAULT else self._encode(value)
+        return await self._repairs.retry(to_bytes(id, "id"), data, force=force)
+
+    async def remove(self, id: Text, *, force: bool = False) -> None:
+        """Remove a dead letter or any other item. `force` and the errors are those of `retry`."""
+        await self._repairs.remove(to_bytes(id, "id"), force=force)
+
+    async def retry_dead(self, *, revision: int = 0) -> int:
+        """Retry all dead letters that are not claimed, in their order. Return their number.
+
+        Args:
+            revision: retry only the items that were dead at this revision, such as `counts().revision`. 0 is now.
+        """
+        return await self._repairs.retry_dead(revision)
+
+    async def remove_dead(self, *, revision: int = 0) -> int:
+        """Remove all dead letters that are not claimed. Return their number. `revision` is as in `retry_dead`."""
+        return await self._repairs.remove_dead(revision)
+
+    def _item(self, id: bytes, data: bytes) -> Item:
+        return Item(id, data) if self._loads is None else EncodedItem(id, data, self._loads)
 
     async def _has_claims(self) -> bool:
-        found = await self._client.range(self._claims_prefix, prefix=True, keys_only=True, limit=1, serializable=False)
+        found = await self._client.range(self._part.claims, prefix=True, keys_only=True, limit=1, serializable=False)
         return bool(found.items)
-
-    def _claim_of(self, key: bytes) -> bytes:
-        """Return the key of the claim on an item."""
-        return self._claims_prefix + key.removeprefix(self._items_prefix)
 
     async def _obtain(
         self,
@@ -338,322 +434,22 @@ class Queue(Named):
         """Return whether there may be a free item after this event: an item was put, or a claim deleted."""
         if event.kind == "put":
             # Only the first put of an item leaves it free. Each later put is made together with a claim.
-            return event.item.version == 1 and event.key.startswith(self._items_prefix)
-        return event.key.startswith(self._claims_prefix)
+            return event.item.version == 1 and event.key.startswith(self._part.items)
+        return event.key.startswith(self._part.claims)
 
     async def _first_free_item(self, timeout: TimeoutArg = DEFAULT) -> tuple[KeyValue | None, int]:
         """Return the first item without a claim, and the revision of the read. The item comes without its value."""
+        part = self._part
         limit = INITIAL_PAGE_SIZE
         while True:
-            get_claims = Get(self._claims_prefix, prefix=True, keys_only=True)
-            get_items = Get(self._items_prefix, prefix=True, keys_only=True, limit=limit)
-            result = await self._client.commit(Branches(then=(get_claims, get_items)), guards=(), timeout=timeout)
-            claims_result, items_result = result.results
-            assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
-            assert isinstance(items_result, RangeResult), "a Get must return a RangeResult"
+            get_claims = Get(part.claims, prefix=True, keys_only=True)
+            get_items = Get(part.items, prefix=True, keys_only=True, limit=limit)
+            reads = Branches(then=(get_claims, get_items, first_record(part)))
+            result = await self._client.commit(reads, guards=(), timeout=timeout)
+            claims_result, items_result, records_result = ranges_of(result)
+            sweep_if_due(self._client, part, items_result, records_result)
             claim_keys = {claim.key for claim in claims_result}
-            free_item = next((item for item in items_result if self._claim_of(item.key) not in claim_keys), None)
+            free_item = next((item for item in items_result if part.claims + part.id_of(item) not in claim_keys), None)
             if free_item is not None or not items_result.more:
                 return free_item, result.revision
             limit = max(limit * 2, len(claim_keys) + 1)
-
-
-class _LeaseEnded(Exception):
-    """The lease of a claim has ended during the wait for an item, although its consumer still wants one."""
-
-
-class _ClaimAcquisition(RecipeAcquisition):
-    """The lease and key of a claim. Releasing it means that the item was not processed."""
-
-    end_claim: Callable[[_ClaimAcquisition, bool, TimeoutArg], Awaitable[None]]
-    # The consumer's wait for an item, which may have begun under an earlier acquisition.
-    wait: TimedWait
-
-    async def _give_up(self, timeout: TimeoutArg) -> None:
-        await self._end(has_failed=True, timeout=timeout)
-
-    async def release_after_body(self, error: BaseException | None) -> None:
-        is_shutdown = isinstance(error, asyncio.CancelledError) and notice_shutdown(self._client)
-        # A shutdown, Ctrl-C or `sys.exit` is not the item's fault, so free the item at once and do not treat it as
-        # failed.
-        if is_shutdown or isinstance(error, (KeyboardInterrupt, SystemExit)):
-            self._stop_holding()
-            with contextlib.suppress(RaftkvError):
-                await self._end(has_failed=False, timeout=RELEASE_TIMEOUT_S)
-            return None
-        if not isinstance(error, asyncio.CancelledError):
-            return await super().release_after_body(error)
-        self._stop_holding()
-        return self._after_block_writes(
-            lambda: self._client.delay_close(in_background(self._end(False, RELEASE_TIMEOUT_S)), RELEASE_TIMEOUT_S)
-        )
-
-    async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
-        try:
-            timeout = await self._wait_for_block_writes(timeout)
-            # Ignore a failure to end the claim, because revoking the lease below frees the item too.
-            with no_deadline(), requests_as(Role.FOLLOW_UP), contextlib.suppress(RaftkvError):
-                await self.end_claim(self, has_failed, timeout)
-        except BaseException:
-            self._after_block_writes(self.lease.abandon)
-            raise
-        await self.lease.revoke(timeout=timeout)
-
-
-class Claim(RecipeLock):
-    """A consumer's exclusive right to one item of a queue. `Queue.take` creates it.
-
-    A claim is acquired, released and lost like a lock. If the `async with` body ends without an error, the item is
-    removed. After an error, or if the claim is lost, the item is free again, unless the queue delays it or moves it to
-    the dead letters. `done` writes a result and removes the item in one transaction. Once the claim is lost, the
-    cluster rejects the writes of its block.
-
-    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingClaim`.
-
-    ```python
-    queue = Queue(client, "images")
-    await queue.put("17.png")
-    async with queue.take(timeout=10) as job:
-        await job.done(raftkv.Put(f"resized/{job.item.text}", "yes"))
-    ```
-    """
-
-    _noun_in_errors = "queue"
-    _busy_in_errors = "is empty: no item is available"
-    _timed_out_in_errors = "was empty: no item became available"
-
-    def __init__(
-        self, client: AsyncClient, queue: Queue, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
-    ) -> None:
-        super().__init__(client, name, ttl_s, owner, timeout)
-        self._queue = queue
-        # The claimed item, or None until an item has been claimed.
-        self._item: Item | None = None
-        # The key that holds `_item`. The claim has a key of its own.
-        self._item_key = b""
-        self._deliveries = 0
-        # The key of the item that followed ours in the queue when we claimed it, or empty if there was none.
-        self._next_item_key = b""
-
-    @property
-    def item(self) -> Item:
-        """The item that was taken. Raises LockLost if there is none."""
-        # This call raises LockLost if the claim was not acquired.
-        self._current_acquisition()
-        assert self._item is not None, "a held claim must have an item"
-        return self._item
-
-    @property
-    def value(self) -> bytes:
-        """The item's value."""
-        return self.item.value
-
-    @property
-    def deliveries(self) -> int:
-        """The number of times that the item has been taken, including this time."""
-        self._current_acquisition()
-        return self._deliveries
-
-    def _unacquired_copy(self) -> Self:
-        raise TypeError("a claim cannot decorate a function, which would not get the item")
-
-    def _new_acquisition(self) -> RecipeAcquisition:
-        acquisition = _ClaimAcquisition(self._client, self._ttl_s, self._owner)
-        acquisition.end_claim = self._end_claim
-        return acquisition
-
-    async def _acquire_within(self, timeout_s: float | None) -> None:
-        """Wait for an item and claim it. A consumer that holds no item yet loses nothing with its lease."""
-        wait = self._begin_wait(timeout_s)
-        grant = self._grant_lease
-        while True:
-            with contextlib.suppress(_LeaseEnded):
-                return await self._acquire(partial(self._take, wait=wait, grant=grant))
-            grant = self._grant_new_lease
-
-    async def _grant_new_lease(self, acquisition: RecipeAcquisition, wait: TimedWait) -> None:
-        """Get a lease in the middle of `wait`, whose end is still reported as LockTimeout."""
-        try:
-            await _answer_in_time(wait, acquisition.grant_lease())
-        except OutcomeUnknown as error:
-            # The client revokes a lease that may have been granted, so nothing was done.
-            raise Unavailable(f"{self._subject}: no new lease was granted: {error}", code=error.code) from error
-
-    async def _take(
-        self,
-        acquisition: RecipeAcquisition,
-        wait: TimedWait,
-        grant: Callable[[RecipeAcquisition, TimedWait], Awaitable[None]],
-    ) -> None:
-        """Get a lease for `acquisition` with `grant`, and claim an item under it."""
-        assert isinstance(acquisition, _ClaimAcquisition), "`_new_acquisition` has created it"
-        acquisition.wait = wait
-        is_last_try = wait.deadline.passed
-        try:
-            with LeaseScope(acquisition):
-                await grant(acquisition, wait)
-                await self._wait_until_acquired(acquisition)
-            acquisition.mark_held()
-        except LockLost:
-            if is_closing(self._client) and not acquisition.lease.id:
-                raise Closed("this client is closed") from None
-            is_released = self._acquisition is not acquisition
-            text = f"the wait for {self._subject} has ended, because its lease is lost: {acquisition.why_lost}"
-            if is_released or is_closing(self._client):
-                raise LockLost(text, code="LOCK_LOST") from None
-            if is_last_try:
-                # The error is no LockTimeout, because it is unknown whether an item is free.
-                raise DeadlineExceeded(text, code="NO_ANSWER") from None
-            if wait.deadline.passed and wait.contact.is_silent:
-                # The last look for an item has already gone unanswered.
-                raise wait.error() from None
-            raise _LeaseEnded from None
-
-    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
-        """Wait for a free item and claim it. `acquisition` holds the claim's lease and key."""
-        assert isinstance(acquisition, _ClaimAcquisition), "`_new_acquisition` has created it"
-        wait = acquisition.wait
-
-        def look() -> Awaitable[tuple[KeyValue | None, int]]:
-            return _answer_in_time(wait, self._queue._first_free_item())
-
-        async def claim(item: KeyValue) -> RecipeAcquisition | None:
-            return acquisition if await _answer_in_time(wait, self._claim(acquisition, item)) else None
-
-        await ItemWait(self._queue, wait, look, claim, self._ttl_s).run()
-
-    async def _claim(self, acquisition: RecipeAcquisition, item: KeyValue) -> bool:
-        acquisition.raise_if_lost()
-        queue = self._queue
-        acquisition.key = queue._claim_of(item.key)
-        # Every claim rewrites the item. Comparing its mod revision therefore keeps a delayed duplicate of our request
-        # from succeeding after another consumer's claim has ended.
-        exists = Key(item.key).mod_revision == item.mod_revision
-        is_free = Key(acquisition.key).create_revision == 0
-        if self._is_last_delivery(item.version - 1):
-            # The item has reached `max_deliveries` but is still queued, because its last consumer died, was cancelled
-            # or lost its claim.
-            if (stored := await self._client.get(item.key, serializable=False)) is not None:
-                await acquisition.commit(Branches(when=(exists, is_free), then=self._move_to_dead_letters(stored)))
-            return False
-        get_next = Get(item.key + b"\0", prefix_end(queue._items_prefix), limit=1, keys_only=True)
-        reads = (get_next, Get(acquisition.key), Get(item.key))
-        writes = (
-            Put(acquisition.key, acquisition.value, lease=acquisition.lease.id),
-            Put(item.key, ignore_value=True, ignore_lease=True),
-            Delete(queue._spare_key),
-        )
-        result = await acquisition.commit(Branches(when=(exists, is_free), then=(*writes, *reads), otherwise=reads))
-        next_result, claim, item_result = result.results[-3:]
-        assert isinstance(next_result, RangeResult), "a Get must return a RangeResult"
-        assert isinstance(claim, RangeResult), "a Get must return a RangeResult"
-        assert isinstance(item_result, RangeResult), "a Get must return a RangeResult"
-        # Check the claim's lease instead of `result.succeeded`. If the response to a successful commit is lost, the
-        # commit is retried. The retry then finds our own claim, and reports failure.
-        if not claim.items or claim.items[0].lease != acquisition.lease.id or not item_result.items:
-            return False
-        keep_while_blocked(self._client, acquisition.lease)
-        # Store the create revision of the claim's key in `acquisition.fence`.
-        acquisition.record_fencing_token(claim)
-        self._item = self._queue._item(item_result.items[0])
-        self._item_key, self._deliveries = item.key, item_result.items[0].version - 1
-        self._next_item_key = next_result.items[0].key if next_result else b""
-        return True
-
-    def _is_last_delivery(self, deliveries: int) -> bool:
-        return self._queue._max_deliveries is not None and deliveries >= self._queue._max_deliveries
-
-    def _move_to_dead_letters(self, stored: KeyValue | Item) -> tuple[Op, ...]:
-        queue = self._queue
-        item = stored if isinstance(stored, Item) else queue._item(stored)
-        LOG.warning("raftkv queue %r: item %r has failed too often, and becomes a dead letter", self._name, item.id)
-        return Delete(queue._items_prefix + item.id), Put(queue.dead_letters._items_prefix + item.id, item.value)
-
-    def _room_of(self, acquisition: RecipeAcquisition) -> Branches:
-        """Return the operation that puts a spare key of the same size as the claim that is being deleted.
-
-        The spare key reserves space for the next claim; see `keep_room`. If the queue is over its quota, the deleted
-        claim's space is all that the spare key can use.
-        """
-        spare_key = self._queue._spare_key
-        return keep_room(spare_key, len(acquisition.key) + len(acquisition.value) - len(spare_key))
-
-    async def _end_claim(self, acquisition: RecipeAcquisition, has_failed: bool, timeout: TimeoutArg) -> None:
-        """End the claim on an item that stays unprocessed, because the work has failed or was cancelled."""
-        assert self._item is not None, "a held claim must have an item"
-        is_last = has_failed and self._is_last_delivery(self._deliveries)
-        moves = self._move_to_dead_letters(self._item) if is_last else ()
-
-        async def write(lease: SharedLease) -> None:
-            claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
-            ops: tuple[Op, ...] = (Delete(acquisition.key), self._room_of(acquisition), *moves)
-            ops = (Put(acquisition.key, lease=lease.id),) if lease.id else ops
-            await self._client.commit(Branches(when=(claim_is_ours,), then=ops), guards=(), timeout=timeout)
-
-        delay_s = None if is_last or not has_failed else self._queue._retry_delay_s or None
-        await RetentionLeases(self._client, delay_s, DELAY_SLACK).write(write)
-
-    async def done(self, *ops: Op) -> None:
-        """Remove the item and execute `ops` in one transaction: `await job.done(Put("result", ...))`.
-
-        Raises:
-            LockLost: the claim was lost. Nothing was done, and another consumer may take the item.
-            OutcomeUnknown: the transaction may or may not have committed. This happens only if the cluster does not
-                respond for a long time.
-            Unavailable: nothing was done.
-        """
-        acquisition = self._current_acquisition()
-        await self._finish(acquisition, ops)
-        self._acquisition = None
-
-    async def _leave(self, acquisition: RecipeAcquisition) -> None:
-        """Remove the item. The base class calls this after an `async with` body that raised no error."""
-        await self._finish(acquisition, ops=())
-
-    async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
-        # Ignore the caller's deadline and the grace period of `close`, because the item would be processed again.
-        with no_deadline(), requests_as(Role.FOLLOW_UP):
-            await acquisition.finish_with(partial(self._remove, acquisition, ops))
-
-    async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
-        claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
-        # The spare key reserves quota for the next claim. Delete it unless another item follows, so that an empty queue
-        # leaves no keys behind.
-        spare: Op = Delete(self._queue._spare_key)
-        if self._next_item_key:
-            has_next = Key(self._next_item_key).version > 0
-            spare = Branches(when=(has_next,), then=(self._room_of(acquisition),), otherwise=(spare,))
-        ops = (*ops, spare) if len(ops) <= OPS_WITH_SPARE_MAX else ops
-        branches = Branches(when=(claim_is_ours,), then=(Delete(self._item_key), Delete(acquisition.key), *ops))
-        unknown_outcome: OutcomeUnknown | None = None
-        for attempt in range(WRITE_ATTEMPTS_MAX):
-            try:
-                result = await self._client.commit(branches, guards=(), timeout=write_timeout(self._client, attempt))
-            except OutcomeUnknown as error:
-                unknown_outcome = error
-                continue
-            except (Unavailable, InvalidRequest) as error:
-                if unknown_outcome is None:
-                    raise
-                # The outcome is still unknown, because the earlier attempt may yet be executed.
-                raise unknown_outcome from error
-            if result.succeeded:
-                return
-            if unknown_outcome is None:
-                acquisition.mark_lost("its claim is gone")
-                raise acquisition.not_held_error()
-            break
-        # An earlier attempt with an unknown outcome may have committed. While our lease is valid, no other consumer can
-        # remove the item. So if the item is gone, that attempt succeeded.
-        assert unknown_outcome is not None, "without an unknown outcome, the loop returns or raises"
-        is_lease_valid = acquisition.lease.remaining() > 0
-        if is_lease_valid and await self._client.get(self._item_key, serializable=False) is None:
-            return
-        raise unknown_outcome
-
-
-async def _answer_in_time(wait: TimedWait, request: Awaitable[T]) -> T:
-    """Await a request of a waiting claim, and raise the error of `wait` if it takes longer than `request_limit_s`."""
-    async with raise_after(request_limit_s(wait.deadline), wait.error):
-        with wait.contact.request():
-            return await request

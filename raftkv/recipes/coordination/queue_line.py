@@ -14,7 +14,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, Unavailable
+from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, LockTimeout, QuotaExceeded, Unavailable
 from raftkv.common.randomness import RANDOM
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after
@@ -154,13 +154,17 @@ class ItemWait(Generic[T]):
 
     async def _look_once_more(self) -> T:
         last_look = Deadline(LOOK_S)
-        with contextlib.suppress(QuotaExceeded):
+        try:
             while (item := (await self._read_until(last_look, self._look()))[0]) is not None:
                 if (result := await self._attempt(item)) is not None:
                     return result
                 # Another consumer was faster. Competing outside a line that moves would slow down a busy queue.
                 if not await self._is_line_stuck(last_look):
                     break
+        except QuotaExceeded as error:
+            # This is no `QueueEmpty`, after which a program that drains the queue would stop.
+            text = f"queue {self._queue._name!r} has items, but its quota had no room for a claim in time"
+            raise LockTimeout(text, code="LOCK_TIMEOUT") from error
         raise self._wait.plain_error()
 
     async def _is_line_stuck(self, deadline: Deadline) -> bool:
@@ -182,7 +186,7 @@ class ItemWait(Generic[T]):
             raise self._outage_error() from error
 
     def _line_lock(self) -> Lock:
-        return self._queue._client.lock(self._queue._line_lock_name, ttl=self._ttl_s, owner=b"")
+        return self._queue._client.lock(self._queue._part.line, ttl=self._ttl_s, owner=b"")
 
     def _outage_error(self) -> DeadlineExceeded:
         error = self._wait.error()

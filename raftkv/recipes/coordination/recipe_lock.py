@@ -223,6 +223,8 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
     # Otherwise `_timed_out_in_errors` is used, followed by words such as "within 5 s".
     _busy_in_errors = "is not free"
     _timed_out_in_errors = "was not free"
+    # The error of a wait that has timed out although the cluster answers.
+    _timeout_class: type[LockTimeout] = LockTimeout
 
     def __init__(self, client: AsyncClient, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None) -> None:
         check_client(client, AsyncClient)
@@ -264,8 +266,10 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         return (self._timeout_s if timeout is DEFAULT else timeout) is None
 
     def _new_acquisition(self) -> RecipeAcquisition:
-        owner = self._owner or f"{socket.gethostname()}:{os.getpid()}".encode()
-        return RecipeAcquisition(self._client, self._ttl_s, owner)
+        return RecipeAcquisition(self._client, self._ttl_s, self._owner_or_process())
+
+    def _owner_or_process(self) -> bytes:
+        return self._owner or f"{socket.gethostname()}:{os.getpid()}".encode()
 
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
         """Get a lease, put our key, and wait until the lock is held."""
@@ -297,6 +301,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
             text=text,
             code="LOCK_TIMEOUT",
             error_class=LockTimeout,
+            plain_class=self._timeout_class,
         )
 
     async def _grant_lease(self, acquisition: RecipeAcquisition, wait: TimedWait) -> None:

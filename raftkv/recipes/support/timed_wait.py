@@ -84,6 +84,7 @@ class TimedWait:
         text: str,
         code: str,
         error_class: type[DeadlineExceeded] = DeadlineExceeded,
+        plain_class: type[DeadlineExceeded] | None = None,
         contact: Contact | None = None,
     ) -> None:
         """
@@ -91,6 +92,7 @@ class TimedWait:
             subject: what the caller waits for, such as "barrier 'gate'".
             text: the message of the error if the cluster answers.
             code: the code of the error, unless requests were sent and none was answered.
+            plain_class: replaces `error_class` if the cluster answers.
             contact: the record of a recipe whose callers share their requests.
         """
         self._client = client
@@ -98,6 +100,7 @@ class TimedWait:
         self._text = text
         self._code = code
         self._error_class = error_class
+        self._plain_class = plain_class or error_class
         self._began_at = clock.now()
         self.contact: Final = contact or Contact()
         self.deadline: Final = deadline
@@ -116,7 +119,7 @@ class TimedWait:
 
     def plain_error(self) -> DeadlineExceeded:
         """Return the error for a timeout on a cluster that answers."""
-        return self._error_class(self._text, code=self._code)
+        return self._plain_class(self._text, code=self._code)
 
     @contextlib.asynccontextmanager
     async def limit(self, *, check_key: Text | None = None) -> AsyncIterator[None]:

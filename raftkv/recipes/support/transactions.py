@@ -153,9 +153,14 @@ async def commit_with_retries(
     raise unknown_outcome
 
 
+def ranges_of(result: TxnResult) -> list[RangeResult]:
+    """Return the result of each `Get` of the executed branch."""
+    return [read for read in result.results if isinstance(read, RangeResult)]
+
+
 def items_from_gets(result: TxnResult) -> list[KeyValue | None]:
     """Return the item read by each `Get` of the executed branch, with None for a key that does not exist."""
-    return [read.items[0] if read.items else None for read in result.results if isinstance(read, RangeResult)]
+    return [read.items[0] if read.items else None for read in ranges_of(result)]
 
 
 async def pause_after_conflict(conflicts: int) -> None:

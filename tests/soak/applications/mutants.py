@@ -25,7 +25,7 @@ from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.common import lock_keys
 from raftkv.recipes import LeaderTask, Semaphore
 from raftkv.recipes.caches import base_cache
-from raftkv.recipes.coordination import following, leader_task, queue, queue_line, registry
+from raftkv.recipes.coordination import following, leader_task, queue_claim, queue_line, registry
 from raftkv.recipes.coordination.scheduled_task import Shift
 from raftkv.recipes.support import failures, ownership, shared_leases
 from raftkv.recipes.support.failures import TroubleLog
@@ -112,13 +112,13 @@ def a_write_behind_cache_drops_a_denied_write(patch: pytest.MonkeyPatch) -> None
 def a_waiting_take_raises_when_its_lease_ends(patch: pytest.MonkeyPatch) -> None:
     """A consumer that waits for an item raises `LockLost` when its lease ends, instead of taking a new lease."""
 
-    async def acquire_within(self: queue.Claim, timeout_s: float | None) -> None:
+    async def acquire_within(self: queue_claim.Claim, timeout_s: float | None) -> None:
         try:
             await self._acquire(partial(self._take, wait=self._begin_wait(timeout_s), grant=self._grant_lease))
-        except queue._LeaseEnded:
+        except queue_claim._LeaseEnded:
             raise LockLost(" is not held", code="LOCK_LOST") from None
 
-    patch.setattr(queue.Claim, "_acquire_within", acquire_within)
+    patch.setattr(queue_claim.Claim, "_acquire_within", acquire_within)
 
 
 def consumers_behind_a_dead_one_report_an_empty_queue(patch: pytest.MonkeyPatch) -> None:
@@ -131,7 +131,7 @@ def consumers_behind_a_dead_one_report_an_empty_queue(patch: pytest.MonkeyPatch)
         raise self._wait.error()
 
     patch.setattr(queue_line.ItemWait, "_look_once_more", give_up)
-    patch.setattr(queue_line.ItemWait, "_line_lock", lambda self: self._queue._client.lock(self._queue._line_lock_name))
+    patch.setattr(queue_line.ItemWait, "_line_lock", lambda self: self._queue._client.lock(self._queue._part.line))
 
 
 def a_put_forgets_its_guards(patch: pytest.MonkeyPatch) -> None:
@@ -178,13 +178,13 @@ def a_semaphore_has_one_permit_too_many(patch: pytest.MonkeyPatch) -> None:
 
 def done_writes_the_result_before_it_removes_the_item(patch: pytest.MonkeyPatch) -> None:
     """`done` writes the result and removes the item in two transactions, so a fault between them repeats the work."""
-    done = queue.Claim.done
+    done = queue_claim.Claim.done
 
-    async def write_then_remove(self: queue.Claim, *ops: Any) -> None:
+    async def write_then_remove(self: queue_claim.Claim, *ops: Any) -> None:
         await self._client.commit(Branches(then=ops))
         await done(self)
 
-    patch.setattr(queue.Claim, "done", write_then_remove)
+    patch.setattr(queue_claim.Claim, "done", write_then_remove)
 
 
 def a_new_leader_repeats_the_last_scheduled_run(patch: pytest.MonkeyPatch) -> None:
