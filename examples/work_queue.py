@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv import AsyncClient, LockTimeout, Put
-from raftkv.recipes import Queue
+from raftkv import AsyncClient, Put
+from raftkv.recipes import Queue, QueueEmpty
 
 failed: set[str] = set()
 
@@ -28,7 +28,7 @@ async def worker(client: AsyncClient) -> int:
                 done += 1
         except RuntimeError as error:
             print(f"{error}: it is back in the queue")
-        except LockTimeout:
+        except QueueEmpty:
             if not await queue.size():  # otherwise, other workers still have the last jobs, and these may fail
                 return done
 

@@ -1,7 +1,8 @@
 """Lets running work, such as a `LeaderTask`, stop and resign before SIGTERM ends the process.
 
 This applies only if the application does not handle the signal itself. The process still ends: when all work has
-stopped, after `GRACE_S`, or at a second SIGTERM.
+stopped, after `GRACE_S`, or at a second SIGTERM. `GRACE_S` does not limit work that ends by itself, such as a queue's
+item.
 
 Python runs a signal handler only in the main thread, and never while that thread waits in C code. A watcher thread that
 reads the signal wake-up descriptor then acts in place of the handler. The watcher thread cannot restore the signal's
@@ -74,6 +75,8 @@ class _Watch:
         # The time at which the grace period ends. It is None until some thread has noticed SIGTERM.
         self.deadline: float | None = None
         self.work: set[object] = set()
+        # The part of `work` that the process waits for even after the grace period.
+        self.finite_work: set[object] = set()
         # The stop function of each piece of work that has not been asked to stop yet.
         self.stops: dict[object, Callable[[], object]] = {}
 
@@ -140,7 +143,9 @@ class _Watch:
         self.die_if_due()
 
     def die_if_due(self) -> None:
-        if self.deadline is not None and (not self.work or real_time.monotonic() >= self.deadline):
+        if self.deadline is None or self.finite_work:
+            return
+        if not self.work or real_time.monotonic() >= self.deadline:
             if self.work:
                 _report_unfinished_work()
             _die()
@@ -237,14 +242,16 @@ def uninstall(user: object) -> None:
 
 
 @contextlib.contextmanager
-def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
+def stopping_with(stop: Callable[[], object], *, is_finite: bool = False) -> Iterator[None]:
     """Make SIGTERM call `stop` during the `with` block, and delay the exit of the process until the block ends.
 
-    The delay is at most `GRACE_S`. `stop` may be called in any thread, and must not block.
+    The delay is at most `GRACE_S`, unless the work `is_finite`. `stop` may be called in any thread, and must not block.
     """
     key = object()
     try:
         _watch.work.add(key)
+        if is_finite:
+            _watch.finite_work.add(key)
         _watch.stops[key] = stop
         install(key)
         if received():
@@ -258,5 +265,6 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
     finally:
         _watch.stops.pop(key, None)
         _watch.work.discard(key)
+        _watch.finite_work.discard(key)
         _watch.die_if_due()
         uninstall(key)

@@ -146,7 +146,7 @@ def test_the_examples_of_queues_and_tasks_are_well_typed(tmp_path):
         blocks = BLOCK.findall((ROOT / f"docs/build/{name}.md").read_text())
         # The first example of elections.md omits a check for None.
         texts = [text for _, language, text in blocks if language == "python" and "raftkv.recipes" in text]
-        # The page's worker.py is saved here as queues_1.py.
-        paths += save([text.replace("from worker ", "from queues_1 ") for text in texts], tmp_path, name)
+        # The page's worker.py is saved here as queues_0.py.
+        paths += save([text.replace("from worker ", "from queues_0 ") for text in texts], tmp_path, name)
     done = subprocess.run([sys.executable, "-m", "mypy", "--strict", *paths], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout

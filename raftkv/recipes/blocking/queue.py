@@ -167,8 +167,8 @@ class Queue(Wrapper):
         lost. If the cluster is unreachable or full, the worker logs that and keeps trying.
 
         SIGTERM acts like `stop`, provided that the main thread runs a worker and the application does not handle the
-        signal. The process then exits once the current item is finished, or after 20 s. Ctrl-C and `sys.exit` end
-        `function` and this call, and free the item at once.
+        signal. The process then exits once the current item is finished, or at a second SIGTERM. Ctrl-C and `sys.exit`
+        end `function` and this call, and free the item at once.
 
         Args:
             ttl, owner: as in `take`.

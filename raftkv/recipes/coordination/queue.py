@@ -321,7 +321,7 @@ class Queue(Named):
         this call is cancelled. If the cluster is unreachable or full, the worker logs that and keeps trying.
 
         SIGTERM acts like `stop`, provided that the main thread runs the worker and the application does not handle the
-        signal. The process then exits once the current item is finished, or after 20 s.
+        signal. The process then exits once the current item is finished, or at a second SIGTERM.
 
         Args:
             ttl, owner: as in `take`.

@@ -93,7 +93,7 @@ class QueueWorker:
         earlier_cancellations = cancellation_count()
         _running.add(self)
         try:
-            with sigterm.stopping_with(self.stop):
+            with sigterm.stopping_with(self.stop, is_finite=True):
                 has_failed = False
                 while not (self._is_stopping or self.queue._original._is_stopped):
                     block = contextlib.AsyncExitStack()

@@ -147,6 +147,20 @@ async def slow_consumer(client, worked):
             worked()
 
 
+@program("Queue.work", feed=lambda client, number: Queue(client, "app/mails").put("mail"))
+async def slow_worker(client, worked):
+    async def send(mail):
+        await asyncio.sleep(STEP_S + 3)
+        worked()
+
+    await Queue(client, "app/mails").work(send)
+
+
+@program("Queue.work that is idle", feed=lambda client, number: Queue(client, "app/mails").put("mail"))
+async def idle_worker(client, worked):
+    await Queue(client, "app/mails").work(lambda mail: worked())
+
+
 @program("PriorityQueue.get", feed=lambda client, number: PriorityQueue(client, "app/mails").put("mail", priority=1))
 async def waiting_consumer(client, worked):
     queue = PriorityQueue(client, "app/mails")
