@@ -1,17 +1,15 @@
 """The worker of docs/build/queues.md runs as it is printed, together with the other programs of that page.
 
 `WORKER` takes mails as JSON from the queue "mails", and its function `send` prints "sending SUBJECT to ADDRESS". It
-logs "an item failed" for an error of a job, and "cannot use the queue" for an outage. After three deliveries, an item
-becomes a dead letter. `PRODUCER` puts one mail. `PUT_BACK` prints the number of dead letters and returns them to the
-queue.
+logs an error for an item that fails, and for an outage. After three deliveries, an item becomes a dead letter.
+`PRODUCER` puts one mail. `PUT_BACK` prints the dead letters and returns them to the queue.
 """
 
 import os
-import re
 import select
+import signal
 import subprocess
 import sys
-import textwrap
 
 import pytest
 
@@ -24,8 +22,7 @@ from tests.support.waiting import TIMEOUT_S, until
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
 
 PAGE = (ROOT / "docs/build/queues.md").read_text()
-_, WORKER, PRODUCER, PUT_BACK = (text for _, language, text in BLOCK.findall(PAGE) if language == "python")
-(LIST_DEAD_LETTERS,) = re.findall(r"(?m)^\$ raftkv (get .*)$", PAGE)
+WORKER, PRODUCER, PUT_BACK, _ = (text for _, language, text in BLOCK.findall(PAGE) if language == "python")
 SENT = b"sending Welcome to ada@example.org\n"
 
 
@@ -84,45 +81,24 @@ def test_worker_passes_over_a_bad_item_which_becomes_a_dead_letter_and_can_be_pu
 
     # The worker is idle when it gets this SIGTERM.
     worker.terminate()
-    assert worker.wait(TIMEOUT_S) == 0
-    assert log.read_text().count("an item failed") == 3
+    assert worker.wait(TIMEOUT_S) == -signal.SIGTERM
+    assert "delivery 1 of item" in log.read_text()
+    assert "becomes a dead letter after delivery 3" in log.read_text()
 
-    assert python("-m", "raftkv", *LIST_DEAD_LETTERS.split()).endswith("\nno JSON\n")
-    assert python("-c", PUT_BACK) == "dead letters: 1\n"
+    printed = python("-c", PUT_BACK)
+    assert printed.startswith("no JSON Failure(error='ValueError: the value does not fit Json(Mail)")
+    assert printed.endswith("retried: 1\n")
     assert queue.dead_letters.size() == 0
     with queue.take(timeout=TIMEOUT_S) as job:
         assert job.item.text == "no JSON"
         assert job.deliveries == 1
 
 
-def test_worker_logs_a_lock_timeout_of_the_jobs_own_code(queue, tmp_path):
-    """An empty queue raises `LockTimeout`, which the worker ignores. It must not ignore that error from a job."""
-    (tmp_path / "worker.py").write_text(WORKER)
-    queue.put(raftkv.Json().dumps({"to": "ada", "subject": "Welcome"}))
-    program = textwrap.dedent("""
-        import logging, sys, raftkv, worker
-
-        def send(mail):
-            worker.stop()
-            raise raftkv.LockTimeout("the mailbox is locked")
-
-        logging.basicConfig(stream=sys.stdout)
-        worker.send = send
-        worker.main()
-        """)
-
-    output = python("-c", program)
-
-    assert "an item failed" in output
-    assert "LockTimeout: the mailbox is locked" in output
-
-
 def test_worker_outlasts_an_outage_and_repeats_the_item_that_it_could_not_remove(worker, queue, three_nodes, log):
     line = occupy(worker, queue)
     three_nodes.kill("all")
     assert worker.stdout.readline() == line
-    # The first warning is for the item, and the second for a `take` that began during the outage.
-    until(lambda: log.read_text().count("cannot use the queue") >= 2, timeout_s=2 * TIMEOUT_S)
+    until(lambda: "because it cannot reach the cluster" in log.read_text(), timeout_s=2 * TIMEOUT_S)
 
     three_nodes.restart("all")
     assert worker.stdout.readline() == line
@@ -135,7 +111,7 @@ def test_worker_finishes_only_its_current_item_after_sigterm(worker, queue):
     queue.put("next")
     worker.terminate()
     assert worker.communicate(timeout=TIMEOUT_S)[0] == line
-    assert worker.returncode == 0
+    assert worker.returncode == -signal.SIGTERM
     assert queue.size() == 1
     with queue.take(timeout=0) as job:
         assert job.item.text == "next"

@@ -268,16 +268,7 @@ class Claim(RecipeLock):
             )
             return Branches(when, then=(*writes, *deletions, *reads), otherwise=reads)
 
-        owner = self._owner_or_process()
-        try:
-            with without_quota_wait():
-                result = await acquisition.commit(claiming(owner))
-        except QuotaExceeded:
-            deletions, is_spare_small = await find_room(self._client, part, len(acquisition.key) + len(owner))
-            # Above its quota, a queue has only the room of the previous claim, whose owner may have had a shorter name.
-            owner = self._owner if is_spare_small else owner
-            result = await acquisition.commit(claiming(owner, *deletions))
-        acquisition.value = owner
+        result = await self._commit_claim(acquisition, claiming)
         next_result, claim, item_result = ranges_of(result)
         # Check the claim's lease instead of `result.succeeded`. If the response to a successful commit is lost, the
         # commit is retried. The retry then finds our own claim, and reports failure.
@@ -290,6 +281,23 @@ class Claim(RecipeLock):
         self._item_key, self._deliveries = item.key, item_result.items[0].version - 1
         self._next_item_key = next_result.items[0].key if next_result else b""
         return True
+
+    async def _commit_claim(self, acquisition: ClaimAcquisition, claiming: Callable[..., Branches]) -> TxnResult:
+        """Commit `claiming(owner)`. Under a full quota, make room at the cost of records or of the default owner."""
+        owner = acquisition.value = self._owner_or_process()
+        try:
+            with without_quota_wait():
+                return await acquisition.commit(claiming(owner))
+        except QuotaExceeded:
+            size = len(acquisition.key) + len(owner)
+            deletions, is_spare_small = await find_room(self._client, self._queue._part, size)
+            # `ItemWait` tries again, unless this is the consumer's only attempt.
+            if not (deletions or is_spare_small) and acquisition.wait.deadline.may_wait:
+                raise
+        # Above its quota, a queue has only the room of the previous claim, whose owner may have had a shorter name.
+        if is_spare_small:
+            acquisition.value = self._owner
+        return await acquisition.commit(claiming(acquisition.value, *deletions))
 
     def _is_last_delivery(self, deliveries: int) -> bool:
         return self._queue._max_deliveries is not None and deliveries >= self._queue._max_deliveries
