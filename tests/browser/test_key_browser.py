@@ -279,9 +279,10 @@ def test_a_double_click_opens_one_folder_turns_two_pages_and_selects_a_word(
     client.txn().then(*(Put(f"two/a/{number:03}", "one word") for number in range(101))).commit()
     visit(page, url, "two/")
     double_click(names(page).first, lambda: expect(names(page)).to_have_count(50))
-    assert page.url.endswith("#keys/two/a/")
     double_click(page.get_by_role("button", name="Next"), lambda: expect(names(page).first).to_have_text("050"))
     expect(names(page)).to_have_text(["100"])
+    # The second click on the folder has not opened the key that took its place.
+    assert "key=" not in page.url
     names(page).click()
     value(page).dblclick(position={"x": 20, "y": 20})
     assert page.evaluate("getSelection().toString()") == "one"
