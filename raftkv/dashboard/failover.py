@@ -60,6 +60,8 @@ class Story(Recording):
     """The milliseconds from time 0 until there was a new leader."""
     gap: float | None
     """The milliseconds for which writes were interrupted, or None unless clients were writing the whole time."""
+    gap_max: float | None
+    """If `gap` is only a lower bound, the milliseconds from the last write's step to the first write's, else None."""
     resumed: float | None
     """The milliseconds from the start of the failover until writes resumed, or None if `gap` is None."""
     gap_reasons: list[str]
@@ -77,6 +79,8 @@ class _Interruption:
     since: float
     until: float
     reasons: list[str]
+    length_max_ms: float | None
+    """How long the interruption may have been, or None if the period is all of it."""
 
 
 def find_elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
@@ -157,6 +161,7 @@ def build_story(
         began=began,
         elected=round((new_election.at - began) * 1000, 3),
         gap=round((interruption.until - interruption.since) * 1000, 3) if interruption else None,
+        gap_max=interruption.length_max_ms if interruption else None,
         resumed=round((interruption.until - began) * 1000, 3) if interruption else None,
         gap_reasons=interruption.reasons if interruption else [],
         # `ClusterView` fills in `callers` later.
@@ -231,7 +236,8 @@ def _interruption(
     until = first_write.at
     if last_write.detail:
         # Further writes completed between `last_write` and `first_write`, under either the old or the new leader.
-        # Shorten the period accordingly.
+        # Keep only the part in which neither could have done so. The real interruption is usually longer, because a
+        # killed leader stops some time before anybody notices.
         inherited = (event.at for event in events if event.kind == "inherited_write" and event.term == election.term)
         since = max(since, began)
         until = min(until, next(inherited, election.at))
@@ -243,7 +249,8 @@ def _interruption(
         reasons.append("Before that, the old leader may have completed further writes.")
     if until < first_write.at:
         reasons.append("After that, the new leader could complete writes that the old one had begun.")
-    return _Interruption(since, until, reasons)
+    length_max_ms = round((first_write.at - last_write.at) * 1000, 3) if reasons else None
+    return _Interruption(since, until, reasons, length_max_ms)
 
 
 def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> float:

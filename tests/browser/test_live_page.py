@@ -124,7 +124,7 @@ def test_kill_the_leader_read_the_story_and_save_it(page: Page, url: str, termin
         expect(story).to_contain_text(text)
     for text in ("First write", "ms without a write", "The test load saw no errors"):
         expect(story).to_contain_text(text)
-    expect(story).to_contain_text(re.compile(r"The time without a write runs from \u2212?[\d,.]+ ms to [\d,.]+ ms\."))
+    expect(story).to_contain_text(re.compile(r"(runs|is certain only) from \u2212?[\d,.]+ ms to [\d,.]+ ms\."))
     assert [row["name"] for row in terminal.rows() if row["process"] == "exited"] == [killed]
     wait_story_shows_down(url, killed)
     replay = story.get_by_role("link").get_attribute("href")

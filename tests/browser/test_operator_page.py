@@ -86,13 +86,13 @@ class WatchedCluster:
                 self.ask("resume" if row["process"] == "paused" else "restart", target=row["name"])
 
     @contextlib.contextmanager
-    def writing(self) -> Iterator[list[Write]]:
-        """Write every 20 ms during the block, and yield the growing list of acknowledged writes."""
+    def writing(self, pause_s: float = 0.02) -> Iterator[list[Write]]:
+        """Write with this pause during the block, and yield the growing list of acknowledged writes."""
         writes: list[Write] = []
         done = threading.Event()
 
         def write() -> None:
-            while not done.wait(0.02):
+            while not done.wait(pause_s):
                 with contextlib.suppress(RaftkvError):
                     started = time.time()
                     revision = self.client.put("written", "", timeout=3).revision
@@ -242,6 +242,28 @@ def test_faults_that_depose_the_leader(page: Page, watched: WatchedCluster) -> N
     assert any("First write" in step["text"] for story in stories for step in story["steps"])
     for story in stories:
         check_against_writes(story, writes)
+
+
+def test_a_gap_that_is_only_a_lower_bound_says_at_least(page: Page, watched: WatchedCluster) -> None:
+    """The leader is killed, not by the page, until a kill has caught a write in flight. Most kills do."""
+    with watched.writing(pause_s=0) as writes:
+
+        def kill_during_a_write() -> dict[str, Any] | None:
+            _, term = wait_whole(page, watched)
+            watched.ask("kill", target="leader")
+            story = watched.story_after(term)
+            # A story ends two seconds after the election, and changes until then.
+            until(lambda: time.time() > story["began"] + story["elected"] / 1000 + 2)
+            story = watched.story_after(term)
+            watched.heal()
+            is_bound = any("at least revision" in step["text"] for step in story["steps"])
+            return story if is_bound and story["gap"] is not None else None
+
+        story = until(kill_during_a_write, "a kill during a write", 240)
+    check_against_writes(story, writes)
+    page.goto(f"{watched.url.partition('#')[0]}#failovers/{story['term']}")
+    expect(card(page, "What callers saw")).to_contain_text(re.compile(r"at least [\d,.]+ ms without a write"))
+    expect(card(page, "What callers saw")).to_contain_text(re.compile(r"may be as long as [\d,.]+ ms"))
 
 
 def test_harmless_faults_are_listed_and_not_blamed_for_a_kill(page: Page, watched: WatchedCluster) -> None:

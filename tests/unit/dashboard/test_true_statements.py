@@ -75,6 +75,7 @@ def test_a_gap_that_is_shorter_than_the_steps_says_why() -> None:
     """The steps of the two writes are 70 ms apart, but revision 8 has completed at some time between them."""
     story = story_with(KILL, *writes(9.99, 10.06, first_revision=9), NodeEvent(10.048, "b", "inherited_write", 2))
     assert story["gap"] == 48
+    assert story["gap_max"] == 70
     assert story["gap_reasons"] == [
         "Before that, the old leader may have completed further writes.",
         "After that, the new leader could complete writes that the old one had begun.",
@@ -88,7 +89,19 @@ def test_a_gap_that_leaves_out_idle_time_says_so() -> None:
 def test_a_gap_from_one_write_to_the_next_needs_no_reason() -> None:
     story = story_with(KILL, *writes(9.99, 10.02))
     assert story["gap"] == 30
+    assert story["gap_max"] is None
     assert story["gap_reasons"] == []
+
+
+def test_a_gap_that_begins_when_a_kill_is_noticed_is_only_a_lower_bound() -> None:
+    """The dashboard did not kill a, so it knows only that a stopped between the write at 9.94 s and 10 s."""
+    story = story_with(
+        NodeEvent(10, "a", "unreachable"),
+        *writes(9.94, 10.02, first_revision=9),
+        NodeEvent(10.02, "b", "inherited_write", 2),
+    )
+    assert story["gap"] == 20
+    assert story["gap_max"] == 80
 
 
 def test_a_silence_begins_with_the_last_message_and_not_with_an_unrelated_fault() -> None:

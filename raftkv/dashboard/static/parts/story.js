@@ -17,17 +17,22 @@ export function NoStories({ measured, title, command, children }) {
 }
 
 /** Says which part of the steps counts as the time without a write, and why the rest does not. */
-function GapPeriod({ story: { gap, resumed, gap_reasons } }) {
-  const period = `The time without a write runs from ${moment(resumed - gap)} to ${moment(resumed)}.`;
+function GapPeriod({ story: { gap, gap_max, resumed, gap_reasons } }) {
+  const span = `from ${moment(resumed - gap)} to ${moment(resumed)}`;
+  const period =
+    gap_max == null
+      ? `The time without a write runs ${span}.`
+      : `The time without a write may be as long as ${milliseconds(gap_max)}, but is certain only ${span}.`;
   return html`<p class="gap-period">${[period, ...gap_reasons].join(" ")}</p>`;
 }
 
 export function Outcome({ story }) {
-  const figure = (value, what) =>
-    html`<p><b class="figure">${milliseconds(value)}</b> <span class="muted">${what}</span></p>`;
+  const figure = (value, what, bound) =>
+    html`<p>${bound}<b class="figure">${milliseconds(value)}</b> <span class="muted">${what}</span></p>`;
   return html`
     <div class="outcome">
-      ${story.gap != null && figure(story.gap, "without a write")} ${figure(story.elected, "to a new leader")}
+      ${story.gap != null && figure(story.gap, "without a write", story.gap_max != null && "at least ")}
+      ${figure(story.elected, "to a new leader")}
     </div>
     ${story.gap != null && html`<${GapPeriod} story=${story} />`}
     <p class="callers">
