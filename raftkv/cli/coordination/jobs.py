@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-import base64
 import dataclasses
-import json
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from datetime import datetime
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from raftkv.cli.common.options import Settings, SuggestingGroup, client_command
 from raftkv.cli.common.ranges import argument_bytes
-from raftkv.cli.printing import fields, output
-from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.coordination.recipe_calls import with_client
+from raftkv.cli.printing import output
+from raftkv.cli.printing.records import (
+    bytes_cell,
+    bytes_json,
+    fact_lines,
+    print_records,
+    shortened,
+    text_cell,
+    time_cell,
+)
 
 if TYPE_CHECKING:
     from raftkv.client import AsyncClient
@@ -56,7 +62,7 @@ def list_(settings: Settings, prefix: str) -> None:
     if not found:
         click.echo(_no_jobs(prefix), err=True)
     lines = output.plain_table(JOB_COLUMNS, rows) if rows else []
-    _print(settings, lines, {"jobs": [_job_json(job) for job in found]}, JOB_COLUMNS, rows)
+    print_records(settings, lines, {"jobs": [_job_json(job) for job in found]}, JOB_COLUMNS, rows)
 
 
 @jobs.command()
@@ -68,18 +74,18 @@ def show(settings: Settings, name: str) -> None:
     if job is None:
         raise click.ClickException(f"there is no job {name!r}")
     facts = {
-        "name": _name(settings, job.name),
+        "name": bytes_cell(settings, job.name),
         "schedule": _schedule(job),
         "state": _state(job),
         "runner": _runner(job.runner),
         "standby": ", ".join(map(_runner, job.standby)) or "-",
-        "next": _time(job.next_time) + (" UTC" if job.next_time else ""),
-        "attention": _text(job.attention) or "-",
+        "next": time_cell(job.next_time) + (" UTC" if job.next_time else ""),
+        "attention": text_cell(job.attention) or "-",
     }
-    lines = [f"{label + ':':<11}{text}" for label, text in facts.items()]
+    lines = fact_lines(facts)
     rows = [_run_row(run) for run in (job.running, *job.history) if run]
     lines += ["", *output.plain_table(RUN_COLUMNS, rows, right_aligned=[2])] if rows else []
-    _print(settings, lines, _job_json(job), RUN_COLUMNS, rows)
+    print_records(settings, lines, _job_json(job), RUN_COLUMNS, rows)
 
 
 @jobs.command()
@@ -120,8 +126,9 @@ def remove(settings: Settings, name: str) -> None:
     from its scheduler.
     """
     _call(settings, lambda jobs: jobs.remove(argument_bytes(name)))
-    text = _name(settings, argument_bytes(name))
-    _print(settings, [f"{text}: removed"], {**_name_json(argument_bytes(name)), "removed": True}, ["REMOVED"], [[text]])
+    text = bytes_cell(settings, argument_bytes(name))
+    data = {**bytes_json("name", argument_bytes(name)), "removed": True}
+    print_records(settings, [f"{text}: removed"], data, ["REMOVED"], [[text]])
 
 
 @jobs.command()
@@ -155,13 +162,13 @@ def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
         return list(dict.fromkeys(results))
 
     # Sort the jobs that need attention first, because monitoring systems show the first line of the output.
-    results = sorted(_with_client(settings, examine), key=lambda result: result[1] is None)
+    results = sorted(with_client(settings, examine), key=lambda result: result[1] is None)
     if not results:
         click.echo(_no_jobs(""), err=True)
     is_ok = not any(attention for _, attention in results)
-    rows = [(_name(settings, name), _text(attention) or "ok") for name, attention in results]
-    data = {"ok": is_ok, "jobs": [{**_name_json(name), "attention": attention} for name, attention in results]}
-    _print(settings, map(": ".join, rows), data, ("NAME", "RESULT"), rows)
+    rows = [(bytes_cell(settings, name), text_cell(attention) or "ok") for name, attention in results]
+    data = {"ok": is_ok, "jobs": [{**bytes_json("name", name), "attention": attention} for name, attention in results]}
+    print_records(settings, map(": ".join, rows), data, ("NAME", "RESULT"), rows)
     return 0 if is_ok else 1
 
 
@@ -185,21 +192,7 @@ def _attention(job: Job, is_full: bool) -> str | None:
 def _call(settings: Settings, action: Callable[[Jobs], Awaitable[T]]) -> T:
     from raftkv.recipes import Jobs
 
-    return _with_client(settings, lambda client: action(Jobs(client)))
-
-
-def _with_client(settings: Settings, action: Callable[[AsyncClient], Awaitable[T]]) -> T:
-    from raftkv.cli.common.calls import create_client, run_coroutine
-    from raftkv.client import ConditionFailed
-
-    async def call() -> T:
-        async with create_client(settings) as client:
-            return await action(client)
-
-    try:
-        return run_coroutine(call())
-    except ConditionFailed as error:
-        raise click.ClickException(error.message) from None
+    return with_client(settings, lambda client: action(Jobs(client)))
 
 
 async def _list(jobs: Jobs, prefix: str) -> Sequence[Job]:
@@ -215,58 +208,37 @@ def _no_jobs(prefix: str) -> str:
     return f"no job's name begins with {prefix!r}" if prefix else "there are no jobs"
 
 
-def _print(
-    settings: Settings, lines: Iterable[str], data: object, columns: Sequence[str], rows: Sequence[Sequence[str]]
-) -> None:
-    if settings.output == "json":
-        # `json.dumps` produces ASCII, which is safe to print on a terminal.
-        click.echo(json.dumps(data, separators=(",", ":"), default=datetime.isoformat))
-        return
-    labels = [column.partition(" (")[0].title().replace(" ", "") for column in columns]
-    cells = (f'"{label}" : {fields.quoted(cell)}' for row in rows for label, cell in zip(labels, row, strict=True))
-    print_answer(settings.output, simple=lines, json=None, fields=cells, table=(columns, rows))
-
-
 def _print_change(settings: Settings, job: Job, what: str) -> None:
-    line = f"{_name(settings, job.name)}: {what}"
-    _print(settings, [line], _job_json(job), JOB_COLUMNS, [_job_row(settings, job)])
+    line = f"{bytes_cell(settings, job.name)}: {what}"
+    print_records(settings, [line], _job_json(job), JOB_COLUMNS, [_job_row(settings, job)])
 
 
 def _job_json(job: Job) -> dict[str, Any]:
     members = dataclasses.asdict(job)
-    return {**_name_json(members.pop("name")), **members, "attention": job.attention}
-
-
-def _name_json(name: bytes) -> dict[str, str]:
-    try:
-        return {"name": name.decode()}
-    except UnicodeDecodeError:
-        # `raftkv ls` also prints a name that is not UTF-8 in a `_base64` field.
-        return {"name_base64": base64.b64encode(name).decode()}
+    return {**bytes_json("name", members.pop("name")), **members, "attention": job.attention}
 
 
 def _job_row(settings: Settings, job: Job) -> list[str]:
-    attention = _text(job.attention) or "-"
     return [
-        _name(settings, job.name),
+        bytes_cell(settings, job.name),
         _schedule(job),
         _state(job),
         _runner(job.runner),
         str(len(job.standby)),
         next((run.outcome for run in job.history if not run.by_change), "-"),
-        _time(job.next_time),
-        attention if len(attention) <= ATTENTION_WIDTH else attention[: ATTENTION_WIDTH - 3] + "...",
+        time_cell(job.next_time),
+        shortened(text_cell(job.attention), ATTENTION_WIDTH) or "-",
     ]
 
 
 def _run_row(run: JobRun) -> list[str]:
     return [
-        "on request" if run.manual else _time(run.scheduled),
-        _time(run.started),
+        "on request" if run.manual else time_cell(run.scheduled),
+        time_cell(run.started),
         "-" if run.duration_s is None else f"{run.duration_s:.2f} s",
-        _text(run.runner) or "-",
+        text_cell(run.runner) or "-",
         run.outcome + (f" ({run.count} times)" if run.count > 1 else ""),
-        _text(run.error),
+        text_cell(run.error),
     ]
 
 
@@ -276,24 +248,8 @@ def _state(job: Job) -> str:
 
 
 def _schedule(job: Job) -> str:
-    return "while leading" if job.kind == "leader" else _text(job.schedule) or "unknown"
+    return "while leading" if job.kind == "leader" else text_cell(job.schedule) or "unknown"
 
 
 def _runner(name: str | None) -> str:
-    return "-" if name is None else _text(name) or "(unnamed)"
-
-
-def _name(settings: Settings, name: bytes) -> str:
-    return output.escaped(output.maybe_hex_escaped(name, hex_=settings.hex))
-
-
-def _text(text: str | None) -> str:
-    """Return `text` with its control characters escaped, even if stdout is a pipe.
-
-    Otherwise, the text after a line break in an error could be mistaken for the line of another job.
-    """
-    return output.printable_text((text or "").encode(errors="backslashreplace"), hex_=False)
-
-
-def _time(time: datetime | None) -> str:
-    return "-" if time is None else f"{time:%Y-%m-%d %H:%M:%S}"
+    return "-" if name is None else text_cell(name) or "(unnamed)"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import itertools
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -11,8 +10,10 @@ import click
 
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.common.ranges import argument_bytes
+from raftkv.cli.coordination.recipe_calls import with_client
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.printing.records import bytes_cell, bytes_json
 
 if TYPE_CHECKING:
     from raftkv.dashboard.lock_holders import Contender, Lock
@@ -37,21 +38,16 @@ def locks(settings: Settings, prefix: str) -> None:
     With `-o json`, each lock has the fields `name`, `kind`, `limit` and `queue`. Each entry of `queue` has the fields
     `owner`, `holds`, `mode`, `fence`, `lease` and `ttl`.
     """
-    from raftkv.cli.common.calls import create_client, run_coroutine
     from raftkv.client import PermissionDenied
     from raftkv.dashboard.lock_holders import list_locks
 
-    async def read() -> list[Lock]:
-        async with create_client(settings) as client:
-            return await list_locks(client, argument_bytes(prefix))
-
     try:
-        found = run_coroutine(read())
+        found = with_client(settings, lambda client: list_locks(client, argument_bytes(prefix)))
     except PermissionDenied as error:
         raise click.ClickException(f"{error.message}: give a PREFIX whose keys you may read") from None
     if not found:
         click.echo("no lock with this prefix is held" if prefix else "no lock is held", err=True)
-    rows = [row for lock in found for row in _rows(lock, settings.hex)]
+    rows = [row for lock in found for row in _rows(settings, lock)]
     cells = zip(itertools.cycle(_FIELDS), itertools.chain.from_iterable(rows))
     print_answer(
         settings.output,
@@ -62,32 +58,21 @@ def locks(settings: Settings, prefix: str) -> None:
     )
 
 
-def _rows(lock: Lock, as_hex: bool) -> Iterator[list[str]]:
-    def text(data: bytes) -> str:
-        # Escape control characters even for a pipe, so that an owner's name with a line break cannot forge another row.
-        return output.escaped(output.maybe_hex_escaped(data, hex_=as_hex))
-
+def _rows(settings: Settings, lock: Lock) -> Iterator[list[str]]:
     kind = lock.kind if lock.limit is None else f"{lock.kind} of {lock.limit}"
     for each in lock.queue:
         state = {True: "holds", False: "waits", None: "queued"}[each.holds]
         state += f" to {each.mode}" if each.mode else ""
         ttl = "-" if each.remaining_s is None else f"{each.remaining_s:.0f}s"
-        yield [text(lock.name), kind, state, text(each.owner) or "-", str(each.fence), f"{each.lease:x}", ttl]
+        owner = bytes_cell(settings, each.owner) or "-"
+        yield [bytes_cell(settings, lock.name), kind, state, owner, str(each.fence), f"{each.lease:x}", ttl]
 
 
 def _lock_json(lock: Lock) -> dict[str, Any]:
     queue = [_contender_json(each) for each in lock.queue]
-    return {**_text_json("name", lock.name), "kind": lock.kind, "limit": lock.limit, "queue": queue}
+    return {**bytes_json("name", lock.name), "kind": lock.kind, "limit": lock.limit, "queue": queue}
 
 
 def _contender_json(each: Contender) -> dict[str, Any]:
     facts = {"holds": each.holds, "mode": each.mode, "fence": each.fence, "lease": f"{each.lease:x}"}
-    return {**_text_json("owner", each.owner), **facts, "ttl": each.remaining_s}
-
-
-def _text_json(field: str, data: bytes) -> dict[str, str]:
-    try:
-        return {field: data.decode()}
-    except UnicodeDecodeError:
-        # `raftkv ls` also prints a name that is not UTF-8 in a `_base64` field.
-        return {f"{field}_base64": base64.b64encode(data).decode()}
+    return {**bytes_json("owner", each.owner), **facts, "ttl": each.remaining_s}
