@@ -3,7 +3,7 @@
 The nodes report *queues*. A queue consists of the keys `<name>/<lease id in hex>` with the same name, oldest first. In
 a plain lock, the owner of the first key holds the lock. Recipes follow other rules, which depend on a few more keys,
 such as a semaphore's number of permits. This module reads those keys with ordinary requests, so it works with any
-server. For `raftkv locks`, `list_locks` also finds the queues itself.
+server. For `raftkv locks`, `list_locks` also finds the queues itself, and the claims on work queues' items.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import dataclasses
 import re
 from collections.abc import Coroutine
 from functools import partial
+from itertools import starmap
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
@@ -22,6 +23,7 @@ from raftkv.client.coordination.queue_keys import contenders_among, read_contend
 from raftkv.common.lock_keys import contender_key, has_lock_mark, is_contender, named_lease
 from raftkv.dashboard.keys import as_text, contender_row
 from raftkv.dashboard.node_feed import dashboard_time
+from raftkv.recipes.coordination.queue_keys import QueueKey, is_delay, parse_queue_key
 
 # The maximum number of contenders that the page lists for a read-write lock.
 LISTED = 20
@@ -64,7 +66,7 @@ class Contender:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lock:
-    """A lock, an election or the queue of a recipe, with all its holders and waiters, oldest first."""
+    """A lock, an election, a claim or the queue of a recipe, with all its holders and waiters, oldest first."""
 
     name: bytes
     kind: str
@@ -125,8 +127,10 @@ async def read_holders(client: AsyncClient, name: bytes) -> dict[str, bool]:
 
 
 async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
-    """Return the locks whose names begin with `prefix`, sorted by name. All queues are read at the same revision."""
-    queues, revision = await _find_queues(client, prefix)
+    """Return the locks and claims whose names begin with `prefix`, sorted by name. All are read at one revision."""
+    revision = (await client.range(prefix, prefix=True, keys_only=True, limit=1)).revision
+    candidates, claims = await _scan(client, prefix, revision)
+    queues = await _find_queues(client, prefix, candidates)
     read = partial(client.range, revision=revision)
     slots = asyncio.Semaphore(READS_AT_ONCE)
 
@@ -167,25 +171,51 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
             name = root + rules["name"].removeprefix(as_text(root)).encode()
         return Lock(name, rules.get("kind", "unknown"), rules.get("limit"), queue)
 
+    async def read_claim(key: bytes, claim: QueueKey) -> Lock:
+        item, remaining_s = await read_contender(key)
+        holder = Contender(item.value, True, None, item.create_revision, item.lease, remaining_s)
+        return Lock(claim.name + (b": dead letters: " if claim.is_dead else b": ") + claim.id, "claim", None, [holder])
+
     names_by_lock: dict[bytes, list[bytes]] = {}
     for name in queues:
         names_by_lock.setdefault(re.sub(rb"(?<=/\.rwlock/)(read|write)\Z", b"", name), []).append(name)
-    return sorted(await asyncio.gather(*map(read_lock, names_by_lock.values())), key=lambda lock: lock.name)
+    locks = await asyncio.gather(*map(read_lock, names_by_lock.values()), *starmap(read_claim, claims.items()))
+    return sorted(locks, key=lambda lock: lock.name)
 
 
-async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, list[bytes]], int]:
-    """Return the keys of each lock's holders and waiters by queue name, and the revision at which they were read."""
+async def _scan(client: AsyncClient, prefix: bytes, revision: int) -> tuple[list[KeyValue], dict[bytes, QueueKey]]:
+    """Return the keys under `prefix` that are named after a lease, and the keys of the claims that have a consumer."""
+    candidates: list[KeyValue] = []
+    claims: dict[bytes, QueueKey] = {}
+    # A claim looks like a delay until it is compared with its item, which the scan reaches later.
+    undecided: dict[QueueKey, KeyValue] = {}
+    async for item in client.scan(prefix, revision=revision, keys_only=True, page_size=5000):
+        if (key := parse_queue_key(item.key)) is None:
+            if _named_lease(item):
+                candidates.append(item)
+        elif key.role == "claim":
+            undecided[key] = item
+        elif key.role == "item" and undecided:
+            claim = undecided.pop(key._replace(role="claim"), None)
+            if claim is not None and not is_delay(claim, item):
+                claims[claim.key] = key
+    return candidates, claims
+
+
+def _named_lease(item: KeyValue) -> int:
+    name, slash, _ = item.key.rpartition(b"/")
+    return named_lease(name + slash, item.key, item.lease) if slash else 0
+
+
+async def _find_queues(client: AsyncClient, prefix: bytes, candidates: list[KeyValue]) -> dict[bytes, list[bytes]]:
+    """Return those of `candidates` that are the keys of a lock's holders and waiters, by queue name."""
     items: dict[bytes, list[KeyValue]] = {}
     # The keys that may have lost their lease by being overwritten. Each item is the name of the key's queue, and the
     # lease id at the end of the key.
     overwritten: set[tuple[bytes, int]] = set()
     names: set[bytes] = set()
-    revision = (await client.range(prefix, prefix=True, keys_only=True, limit=1)).revision
-    async for item in client.scan(prefix, revision=revision, keys_only=True, page_size=5000):
-        name, slash, _ = item.key.rpartition(b"/")
-        lease = named_lease(name + b"/", item.key, item.lease) if slash else 0
-        if not lease:
-            continue
+    for item in candidates:
+        name, lease = item.key.rpartition(b"/")[0], _named_lease(item)
         items.setdefault(name, []).append(item)
         if item.key == contender_key(name, item.lease) or (item.version > 1 and has_lock_mark(lease)):
             names.add(name)
@@ -205,7 +235,7 @@ async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, 
         else await contenders_among(client._context, name + b"/", items[name], namespace=client.namespace)
         for name in sorted(whole)
     }
-    return {name: [item.key for item in queue] for name, queue in queues.items() if queue}, revision
+    return {name: [item.key for item in queue] for name, queue in queues.items() if queue}
 
 
 def _is_lock(name: bytes) -> bool:
@@ -235,7 +265,7 @@ async def _apply_rules(read: Read, name: bytes, queue: Row) -> Row:
             limit = await _setting(read, folder + b"parties")
             has_begun = count >= limit or bool((await read(folder + b"ready")).items)
             return {"name": title, "kind": "barrier", "limit": limit, "holding": min(limit, count) if has_begun else 0}
-        case [b"queue", b"line" | b"dlq-line" as line]:
+        case [b"queue" | b"priority-queue", b"line" | b"dlq-line" as line]:
             return {"name": title if line == b"line" else f"{title}: dead letters", "kind": "queue", "holding": 0}
         case [b"schedule", b"leader"]:
             return {"name": title, "kind": "schedule", "holding": 1}

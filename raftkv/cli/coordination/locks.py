@@ -28,8 +28,8 @@ _FIELDS = ("Name", "Kind", "State", "Owner", "Fence", "Lease", "TTL")
 def locks(settings: Settings, prefix: str) -> None:
     """List the locks, or those whose names begin with PREFIX, with their holders and waiters.
 
-    The list includes elections, semaphores and the other recipes in which processes wait in line. It shows the state at
-    a single revision.
+    The list includes elections, semaphores and the other recipes in which processes wait in line, and the claims of
+    workers on the items of queues. It shows the state at a single revision.
 
     The command reads the names of all keys under PREFIX. Give a PREFIX if the cluster has many keys, or if you have
     permission to read only some keys. Do not confuse this command with `raftkv lock list`, which acquires a lock named

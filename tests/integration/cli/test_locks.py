@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from raftkv import recipes
+from raftkv.recipes import blocking
 from tests.support.commands import ask_raftkv
 from tests.support.waiting import until
 
@@ -100,6 +102,43 @@ def test_holders_and_waiters_follow_the_rules_of_each_recipe(blocking_client, jo
     # A prefix that selects only a waiter's key lists nothing, because that waiter would seem to hold the lock.
     for part in (f"deploy/{found['deploy']['queue'][1]['lease']}", "rw/.rwlock/w"):
         assert locks(there + part, "-o", "json") == []
+
+
+@pytest.mark.parametrize("kind", [blocking.Queue, blocking.PriorityQueue])
+def test_claims_are_listed_but_delays_are_not(blocking_client, locks, raftkv_namespace, kind):
+    """A delay has the key of a claim, both after `put(delay=...)` and after a failure."""
+    queue = kind(blocking_client, "mails", retry_delay=600)
+    dying = kind(blocking_client, "mails", max_deliveries=1)
+    queue.put("later", delay=600)
+    for each in (queue, dying):
+        each.put("fails")
+        with pytest.raises(ValueError), each.take(ttl=60):
+            raise ValueError
+    assert locks(raftkv_namespace, "-o", "json") == []
+
+    queue.put("busy")
+    with queue.take(owner="web-1", ttl=60) as job, queue.dead_letters.take(owner="web-2", ttl=60) as letter:
+        found = locks(raftkv_namespace, "-o", "json")
+        assert [(lock["name"], lock["kind"], lock["queue"][0]["owner"]) for lock in found] == [
+            (f"{raftkv_namespace}mails: {job.item.id.decode()}", "claim", "web-1"),
+            (f"{raftkv_namespace}mails: dead letters: {letter.item.id.decode()}", "claim", "web-2"),
+        ]
+        (holder,) = found[0]["queue"]
+        assert holder["holds"]
+        assert holder["fence"] == job.fence
+        assert 0 < holder["ttl"] <= 60
+
+
+@pytest.mark.parametrize("kind", [blocking.Queue, blocking.PriorityQueue])
+def test_an_idle_consumer_is_listed_under_the_name_of_its_queue(blocking_client, locks, raftkv_namespace, kind):
+    queue = kind(blocking_client, "mails")
+    with ThreadPoolExecutor() as threads:
+        consumer = threads.submit(queue.get, timeout=60)
+        (lock,) = until(lambda: locks(raftkv_namespace, "-o", "json"))
+        queue.put("a")
+        assert consumer.result().text == "a"
+    assert (lock["name"], lock["kind"]) == (f"{raftkv_namespace}mails", "queue")
+    assert [each["holds"] for each in lock["queue"]] == [False]
 
 
 def test_lock_list_takes_the_lock_named_list(endpoints, terminal, locks):
