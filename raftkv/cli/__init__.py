@@ -37,6 +37,7 @@ _COMMANDS = {
     "export": ("Keys and values", "keys.transfer:export", "Write the keys under a prefix as JSON Lines."),
     "import": ("Keys and values", "keys.transfer:import_", "Load keys exported from raftkv, etcd or Consul."),
     "jobs": ("Coordination", "coordination.jobs:jobs", "Jobs: list, show, run, pause, resume, remove, check."),
+    "queues": ("Coordination", "coordination.queues:queues", "Work queues: list, show, retry, remove."),
     "lease": ("Coordination", "coordination.lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
     "lock": ("Coordination", "coordination.lock:lock", "Hold a lock, or run a command under it."),
     "locks": ("Coordination", "coordination.locks:locks", "List the locks with their holders and waiters."),

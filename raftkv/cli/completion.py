@@ -59,7 +59,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 @click.command("completion")
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def command(shell: str) -> None:
-    """Print a script that makes your shell complete commands, options, keys and nodes.
+    """Print a script that makes your shell complete commands, options, keys, queues and nodes.
 
     For bash, add this line to ~/.bashrc:
 
@@ -75,8 +75,8 @@ def command(shell: str) -> None:
 
         raftkv completion fish > ~/.config/fish/completions/raftkv.fish
 
-    Keys and members are completed only if the cluster responds within 0.3 s. Keys are not completed if more than 1,000
-    keys match.
+    Keys, queues and members are completed only if the cluster responds within 0.3 s. Keys are not completed if more
+    than 1,000 keys match.
     """
     root = click.get_current_context().find_root().command
     completion_class = get_completion_class(shell)

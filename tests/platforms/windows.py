@@ -318,7 +318,14 @@ def commands(endpoints):
         def run(*arguments, **options):
             return command(endpoints, *arguments, **options)
 
-        for group in key_commands, coordination_commands, job_commands, cluster_commands, access_commands:
+        for group in (
+            key_commands,
+            coordination_commands,
+            job_commands,
+            queue_commands,
+            cluster_commands,
+            access_commands,
+        ):
             group(run, client)
     missing = set(all_commands()) - invoked - REFUSED.keys()
     assert not missing, f"not checked on Windows: {sorted(missing)}"
@@ -384,6 +391,16 @@ def job_commands(run, client):
         run("jobs run j")
         assert has_run.wait(60)
     run("jobs remove j")
+
+
+def queue_commands(run, client):
+    queue = recipes.Queue(client, "q")
+    first = queue.put("first").decode()
+    assert "queue" in run("queues list q")
+    run(f"queues retry q {first} --value -", stdin=b"a\r\n\x1ab")
+    (item,) = queue.items()
+    assert run(f"queues show q {item.id.decode()} --raw") == "a\r\n\x1ab"
+    run(f"queues remove q {item.id.decode()}")
 
 
 def cluster_commands(run, client):

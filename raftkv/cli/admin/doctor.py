@@ -117,7 +117,8 @@ def _for_this_terminal(findings: Sequence[Finding], survey: Survey) -> Iterator[
         remedies = [with_connection(finding.remedy)]
         if lines and finding.name in _ABOUT_SILENT_NODES:
             remedies = [*(f"{line}." for line in lines), *([] if silent <= stopped else remedies)]
-        yield dataclasses.replace(finding, remedy=" ".join(remedies))
+        details = tuple(map(with_connection, finding.details))
+        yield dataclasses.replace(finding, remedy=" ".join(remedies), details=details)
 
 
 def _member_rows(survey: Survey) -> list[list[str]]:

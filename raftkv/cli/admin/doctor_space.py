@@ -11,8 +11,8 @@ ABOUT_THE_QUOTA = ("nospace", "database_full", "quota_filling")
 """The conditions about the storage quota, most severe first. `doctor` lists the largest key folders for them."""
 FOLDERS_MAX = 5
 
-_DEAD_LETTERS = "dead letters, which stay until you take them from the queue's dead_letters"
-_QUEUE = "items of a queue; limit them with a quota on the prefix"
+_DEAD_LETTERS = "dead letters, which stay until you retry or remove them; see `raftkv queues`"
+_QUEUE = "items of a queue, which `raftkv queues` counts; limit them with a quota on the prefix"
 # The advice for the keys that each recipe stores, by key prefix. The first prefix that matches is used.
 _RECORDS = {
     b".saga/": "sagas; limit them with Saga(keep=...), and remove the finished ones with delete_finished()",

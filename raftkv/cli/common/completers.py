@@ -1,4 +1,4 @@
-"""Shell completion of keys, members and nodes. If the cluster does not answer in time, nothing is offered."""
+"""Shell completion of keys, queues, members and nodes. If the cluster does not answer in time, nothing is offered."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftkv.cli.common.ranges import argument_text
+from raftkv.cli.common.ranges import argument_bytes, argument_text
 
 if TYPE_CHECKING:
     from raftkv.cli.common.options import Settings
@@ -54,6 +54,20 @@ def complete_keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
         return []
     # Shell arguments cannot contain NUL.
     return [argument_text(kv.key) for kv in response.kvs if b"\0" not in kv.key]
+
+
+@_completer
+def complete_queues(ctx: click.Context, incomplete: str) -> Iterable[str]:
+    """Return the names of the queues that start with `incomplete`."""
+    from raftkv.cli.common.calls import create_client, run_coroutine
+    from raftkv.recipes.for_cli import find_queues
+
+    async def find() -> list[bytes]:
+        async with create_client(_settings(ctx)) as client:
+            return [found.name for found in await find_queues(client, argument_bytes(incomplete))]
+
+    # A queue and a priority queue may have the same name.
+    return dict.fromkeys(argument_text(name) for name in run_coroutine(find()) if b"\0" not in name)
 
 
 @_completer

@@ -13,6 +13,9 @@ import click
 from raftkv.common import journal
 from raftkv.common.extras import install_advice
 
+# The exit code of a command that failed after it may have made some of its writes. 1 means that nothing changed.
+EXIT_PARTLY_WRITTEN = 3
+
 
 def print_error(reason: str) -> None:
     """Print the reason on stderr, as one line."""

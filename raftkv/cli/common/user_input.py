@@ -22,6 +22,20 @@ def stdin_bytes() -> BufferedReader | None:
     return None if sys.stdin is None else cast(BufferedReader, sys.stdin.buffer)
 
 
+def read_stdin_value(name: str) -> bytes:
+    """Read a value from stdin. `name` is the argument or option that the value stands for, for error messages."""
+    source = stdin_bytes()
+    if source is None:
+        raise click.UsageError(f"{name} is missing, and stdin is closed")
+    content = source.read(VALUE_BYTES_MAX + 1)
+    if len(content) > VALUE_BYTES_MAX:
+        raise click.ClickException(
+            f"{name} is too large: stdin has more than {VALUE_BYTES_MAX >> 20} MiB, the highest limit that a node "
+            "allows for a request; nothing was written"
+        )
+    return content
+
+
 def not_empty(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Reject an empty argument. This is a click callback."""
     if not value.strip():

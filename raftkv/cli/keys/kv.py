@@ -22,7 +22,7 @@ from raftkv.cli.common.completers import complete_keys
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import ClientCommand, Int64, LeaseId, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import all_option, argument_bytes, check_all_keys_are_meant, parse_key_range
-from raftkv.cli.common.user_input import VALUE_BYTES_MAX, stdin_bytes
+from raftkv.cli.common.user_input import read_stdin_value, stdin_bytes
 from raftkv.cli.keys.guards import guard_option
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
@@ -127,17 +127,9 @@ def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
         return b""
     if value is not None and value != "-":
         return argument_bytes(value)
-    source = stdin_bytes()
-    if source is None:
-        raise click.UsageError("VALUE is missing, and stdin is closed")
-    if value is None and source.isatty():
+    if value is None and (source := stdin_bytes()) is not None and source.isatty():
         raise click.UsageError("VALUE is missing (a value can also come from stdin: raftkv put KEY < FILE)")
-    content = source.read(VALUE_BYTES_MAX + 1)
-    if len(content) > VALUE_BYTES_MAX:
-        raise click.ClickException(
-            f"VALUE is too large: stdin has more than {VALUE_BYTES_MAX >> 20} MiB, the highest limit that a node "
-            "allows for a request; nothing was written"
-        )
+    content = read_stdin_value("VALUE")
     if value is None and not content:
         # Probably a script ran `put KEY $VALUE` with the variable unset, and with /dev/null as stdin.
         raise click.UsageError(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 
 from raftkv.cli.common.completers import complete_keys
-from raftkv.cli.common.errors import print_error
+from raftkv.cli.common.errors import EXIT_PARTLY_WRITTEN, print_error
 from raftkv.cli.common.options import ClientCommand, Int64, Settings, client_command
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.user_input import stdin_bytes
@@ -24,9 +24,6 @@ from raftkv.common import standard_streams
 if TYPE_CHECKING:
     from raftkv.cli.keys.importer import Importer
     from raftkv.cli.keys.key_file import Entry, KeyFile
-
-# The exit code of an import that failed after it may have written some keys. Exit code 1 means that nothing changed.
-EXIT_PARTLY_WRITTEN = 3
 
 
 # ---- export ----

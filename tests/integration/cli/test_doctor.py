@@ -17,6 +17,7 @@ import pytest
 
 from raftkv import Client, RaftkvError
 from raftkv.local.supervisor import NODE_COMMAND
+from raftkv.recipes.blocking import Queue
 from tests.support.clusters import running_cluster
 from tests.support.commands import Terminal, ask_raftkv, run_raftkv
 from tests.support.nodes import Nodes, http
@@ -104,6 +105,17 @@ def test_every_health_command_names_nospace(kind: str, tmp_path: Path) -> None:
         assert entry["alarms"] == ["NOSPACE"]
         assert http(endpoint, "/health")[0] == 503
         assert "NOSPACE" in ask_raftkv(endpoint, "endpoint", "status")[1]
+
+
+@pytest.mark.full
+def test_a_cluster_full_of_queue_items_gets_the_command_that_shows_them(tmp_path: Path) -> None:
+    with running_cluster("raftkv", tmp_path, 1, arguments=("--quota-backend-bytes", str(2 << 20))) as cluster:
+        (endpoint,) = cluster.endpoints
+        with Client(endpoint, timeout=30) as client, contextlib.suppress(RaftkvError):
+            for _ in range(200):
+                Queue(client, "mails").put(bytes(100_000))
+        command = f"`raftkv queues --endpoints {endpoint}`"
+        until(lambda: command in str(finds(endpoint, "nospace", among=True, words=("--endpoints", endpoint))))
 
 
 @pytest.mark.full

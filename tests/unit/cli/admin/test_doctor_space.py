@@ -32,9 +32,12 @@ def test_each_line_leaves_out_the_others_and_names_stay_text():
     [
         (lambda client: SagaKeys("app").states_prefix, "Saga(keep=...)"),
         (lambda client: EventLog(client, "app")._events_prefix, "event logs"),
-        (lambda client: Queue(client, "app")._items_prefix, "items of a queue"),
-        (lambda client: Queue(client, "app").dead_letters._items_prefix, "dead_letters"),
-        (lambda client: PriorityQueue(client, "app").dead_letters._items_prefix, "dead_letters"),
+        (lambda client: Queue(client, "app")._part.items, "items of a queue"),
+        (lambda client: Queue(client, "app").dead_letters._part.items, "retry or remove them; see `raftkv queues`"),
+        (
+            lambda client: PriorityQueue(client, "app").dead_letters._part.items,
+            "retry or remove them; see `raftkv queues`",
+        ),
     ],
 )
 async def test_the_keys_of_recipes_are_recognized(virtual, prefix_of, advice):
