@@ -172,6 +172,7 @@ class Queue(Wrapper):
 
         Args:
             ttl, owner: as in `take`.
+
         Raises:
             AuthError: the cluster denies access to the queue.
         """
@@ -237,6 +238,7 @@ class Queue(Wrapper):
         Args:
             value: replaces the item's value.
             force: also retry an item that is claimed. Its consumer loses the claim.
+
         Raises:
             ConditionFailed: the item does not exist (code NO_SUCH_ITEM), or is claimed (code ITEM_CLAIMED).
         """

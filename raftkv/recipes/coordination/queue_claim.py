@@ -32,6 +32,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
     TimeoutArg,
+    TxnResult,
     Unavailable,
 )
 from raftkv.client.for_recipes import (

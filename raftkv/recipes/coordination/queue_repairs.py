@@ -118,7 +118,7 @@ class Repairs:
         while True:
             found = await self._client.range(start, end, limit=page_size, keys_only=True, serializable=False)
             # Leave newer dead letters alone, or a worker that fails every retried item would keep this loop going.
-            revision = revision or found.revision
+            revision = min(revision or found.revision, found.revision)
             page = [item for item in found if item.create_revision <= revision]
             if page and (page_count := await repair_page(page, revision)):
                 repaired += page_count

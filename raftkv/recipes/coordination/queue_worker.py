@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.client import Closed, ConfigError, Duration, KeyValue, LockLost, RaftkvError, Text
-from raftkv.client.for_recipes import cancel_on_caller_deadline, is_closing, wait_for_releases
+from raftkv.client.for_recipes import is_closing, wait_for_releases
 from raftkv.common.cancelling import cancellation_count
 from raftkv.common.context_variables import own_variable
 from raftkv.host_process import sigterm
@@ -88,7 +88,6 @@ class QueueWorker:
         self._comes_back_at_once = is_endless and not self.retry_delay_s
         self._retries = Worker(None, has_caller=False)
 
-    @cancel_on_caller_deadline
     async def run(self) -> None:
         """Process items until the worker is stopped or the client is closed."""
         earlier_cancellations = cancellation_count()

@@ -26,6 +26,7 @@ from raftkv.recipes import (
     ScheduledRun,
     ScheduledTask,
     Semaphore,
+    current_claim,
     follow,
 )
 from tests.integration.recipes.faults import expire
@@ -131,6 +132,26 @@ async def test_loss_cancels_and_guards_are_refused(client: AsyncClient, other: A
             await hold()
     with pytest.raises(LockLost):
         await other.put("data", "2", guards=guards)
+
+
+async def test_a_queue_records_lists_and_repairs_its_failures(client: AsyncClient) -> None:
+    queue = Queue(client, "q", max_deliveries=2)
+    await client.txn().then(*[await queue.put_op(value) for value in ("bad", "worse", "last")]).commit()
+
+    async def process(value: bytes) -> None:
+        assert value == b"last", "a bug"
+        await current_claim().done(await queue.put_op("first child"), await queue.put_op("second child"))
+        queue.stop()
+
+    await queue.work(process)
+
+    bad, worse = await queue.items("dead")
+    assert (bad.item.text, bad.deliveries) == ("bad", 2)
+    assert bad.failure.error.startswith("AssertionError: a bug")
+    await queue.remove(worse.id)
+    assert await queue.retry_dead() == 1
+    assert [each.item.text for each in await queue.items()] == ["first child", "second child", "bad"]
+    assert await queue.remove_dead() == 0
 
 
 async def test_queues_counters_barriers_leader_tasks_and_registries_work(

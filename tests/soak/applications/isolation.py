@@ -18,7 +18,7 @@ import pytest
 
 from raftkv.client.coordination import watch
 from raftkv.recipes.caches import base_cache
-from raftkv.recipes.coordination import job_recorder, scheduled_task
+from raftkv.recipes.coordination import job_recorder, queue_records, scheduled_task
 from raftkv.recipes.support import shared_leases
 
 
@@ -37,7 +37,7 @@ def isolated() -> Iterator[pytest.MonkeyPatch]:
         # The cluster has made `random._urandom` and `time.monotonic` virtual, but the recipes have other ways to both.
         patch.setattr(os, "urandom", random._urandom)
         patch.setattr(base_cache, "monotonic", time.monotonic)
-        for module in (job_recorder, scheduled_task):
+        for module in (job_recorder, queue_records, scheduled_task):
             patch.setattr(module, "datetime", _Datetime)
 
         # The garbage collector would run finalizers at times that depend on the earlier runs.

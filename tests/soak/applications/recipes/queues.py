@@ -1,4 +1,4 @@
-"""Consumers of a `Queue`, which use `take` or `get`."""
+"""Consumers of a `Queue`, which use `work`, `take` or `get`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from raftkv import AsyncClient, Closed, DeadlineExceeded, LockLost, LockTimeout, OutcomeUnknown, Put
-from raftkv.recipes import Queue
+from raftkv.recipes import Claim, Queue, current_claim
 from tests.soak.applications.judge import Phase
 from tests.soak.applications.refusals import Refusal
 from tests.soak.applications.worker import OUTAGE, Application, Worker
@@ -80,11 +80,15 @@ class Consumers(Application):
 
 
 class Claims(Consumers):
-    """Processes each item exactly once with `take` and `done`."""
+    """Processes each item exactly once with `done`, under `work` or `take`."""
 
     errors = (*OUTAGE, LockLost)
 
     async def run(self, worker: Worker) -> None:
+        if self._timeout is None and worker.prefers_blocks:
+            queue = self.queue(worker.client)
+            await queue.work(lambda _: self._process(worker, current_claim()), ttl=self.ttl, owner=worker.owner)
+            return
         claim = self.queue(worker.client).take(ttl=self.ttl, owner=worker.owner, timeout=self._timeout)
         async with contextlib.AsyncExitStack() as stack:
             try:
@@ -95,11 +99,14 @@ class Claims(Consumers):
                 raise
             except QueueEmpty:
                 return
-            text = claim.item.text
-            with worker.leaving_a_task(claim):
-                await worker.use(f"{self.name}/{text}", [claim.guard()])
-            await claim.done(Put(f"results/{self.name}/{text}", ""))
-            worker.note_work()
+            await self._process(worker, claim)
+
+    async def _process(self, worker: Worker, claim: Claim) -> None:
+        text = claim.item.text
+        with worker.leaving_a_task(claim):
+            await worker.use(f"{self.name}/{text}", [claim.guard()])
+        await claim.done(Put(f"results/{self.name}/{text}", ""))
+        worker.note_work()
 
     def check_results(self) -> None:
         places = Counter(self.stored() + self.stored("dlq"))

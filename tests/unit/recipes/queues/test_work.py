@@ -260,7 +260,7 @@ async def test_the_callers_timeouts_end_an_idle_worker(make):
     queue = Queue(make(), "mails")
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(queue.work(print), 3)
-    with pytest.raises(TimeIsUp), deadline(3):
+    with pytest.raises(TimeIsUp), deadline(3, interrupt=True):
         await queue.work(print)
 
 
