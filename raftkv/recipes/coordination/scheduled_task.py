@@ -49,7 +49,7 @@ from raftkv.client import (
     Text,
     TxnResult,
 )
-from raftkv.client.for_recipes import body_of, check_seconds
+from raftkv.client.for_recipes import body_of, check_seconds, has_close_begun
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import ctrl_c
@@ -67,6 +67,7 @@ from raftkv.recipes.coordination.leader_task import (
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
 from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named
+from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.transactions import overwrite, write_timeout
 from raftkv.recipes.support.worker import TryAgain, Worker
@@ -227,6 +228,8 @@ class Shift:
         self._served_revision = 0
         # The write that undoes the claim on the current run. It is set from the claim until the work begins.
         self._undo: Put | None = None
+        # This event is clear while there is an `_undo`, for which the client's `close` must wait.
+        self._is_settled = asyncio.Event()
         # The task that enforces `max_runtime` on the current run.
         self._limit: asyncio.Task[None] | None = None
         # The error to record if the current run has exceeded `max_runtime`, and otherwise None.
@@ -340,6 +343,8 @@ class Shift:
         if self._schedule.at_least_once:
             # Check the leadership again, because a new leader may have begun the same run in the meantime.
             self._leadership.check()
+        else:
+            self._raise_if_closing()
         run = ScheduledRun(time, self._guard)
         attach(run, self._leadership, ctrl_c.Event())
         return run
@@ -347,10 +352,24 @@ class Shift:
     async def _claim_before_start(self, time: datetime) -> None:
         """Claim the run for `time` if the job runs at most once, and remember how to undo that."""
         if not self._schedule.at_least_once:
+            self._raise_if_closing()
             request = self._request
             done = self._ledger.done
             self._undo = Put(request.key, request.value) if request else Put(self._keys.done, done.isoformat())
+            # A close revokes the leadership, after which the claim could not be undone.
+            self._is_settled.clear()
+            self._client.delay_close(in_background(self._is_settled.wait()), WAIT_MAX_S)
             await self._claim(time)
+
+    def _raise_if_closing(self) -> None:
+        """Leave the run to the next leader if the client is being closed, which would cut the run short at once."""
+        if has_close_begun(self._client):
+            raise Closed("this client is closed")
+
+    def _settle(self) -> None:
+        """Note that the claim on the current run will not be undone from now on."""
+        self._undo = None
+        self._is_settled.set()
 
     def _seconds_until_next(self) -> float:
         return max(0.0, (self._ledger.next(self._schedule.times_around) - now()).total_seconds())
@@ -361,7 +380,7 @@ class Shift:
         From now on, the claim on the run is no longer undone. `stop` is called with the reason to end work that exceeds
         `max_runtime`.
         """
-        self._undo = None
+        self._settle()
         if (limit_s := self._schedule.max_runtime_s) is not None:
             self._limit = self._background.start(self._enforce_limit(run, limit_s, stop))
 
@@ -444,6 +463,7 @@ class Shift:
             if (undo := self._undo) is not None:
                 await self._give_back(undo)
         finally:
+            self._settle()
             await self._recorder.close()
 
     async def _give_back(self, undo: Put) -> None:
@@ -478,7 +498,7 @@ class Shift:
         if schedule.max_lateness_s is None or lateness_s <= schedule.max_lateness_s:
             return False
         await self._mark_done(time)
-        self._undo = None
+        self._settle()
         reason = f"it would have started {lateness_s:.1f} s late, and the limit is {schedule.max_lateness_s:g} s"
         LOG.warning(SKIPPED_LOG_FORMAT, schedule.name, time, reason)
         self._recorder.add(JobRun("missed", time, error=reason))

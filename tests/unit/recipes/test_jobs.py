@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 
 import pytest
 
-from raftkv.client import ConditionFailed, ConfigError, QuotaExceeded
+from raftkv.client import Closed, ConditionFailed, ConfigError, QuotaExceeded
 from raftkv.recipes import JobFailed, Jobs, LeaderTask, ScheduledTask
 from raftkv.recipes.coordination import job_recorder, jobs, scheduled_task
 from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, RUNS_MAX
@@ -421,6 +421,27 @@ async def test_a_run_that_has_not_begun_is_given_back(deployment, monkeypatch, s
     assert deployment.ran == [10]
     assert job.history[0].runner == "b"
     assert job.attention is None
+    assert history(job) == [(10, "succeeded")]
+
+
+async def test_a_run_is_given_back_if_the_client_is_closed_during_its_claim(deployment, monkeypatch):
+    """The process "a" closes its client while its claim on second 10 is in flight. "b" then runs that time."""
+    claim = scheduled_task.Shift._claim
+    closes = []
+
+    async def claim_and_close(shift, time):
+        monkeypatch.setattr(scheduled_task.Shift, "_claim", claim)
+        await claim(shift, time)
+        closes.append(asyncio.create_task(shift._client.close()))
+        await asyncio.sleep(0.1)
+
+    monkeypatch.setattr(scheduled_task.Shift, "_claim", claim_and_close)
+    closing = deployment.start("a", fail)
+    await deployment.at(5)
+    deployment.start("b")
+    job = await deployment.at(15)
+    assert isinstance(closing.exception(), Closed)
+    assert deployment.ran == [10]
     assert history(job) == [(10, "succeeded")]
 
 
