@@ -112,9 +112,9 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
             return _Holding("barrier", name, owner)
         case [b"registry", service, _]:
             return _Holding("registration", name + b": " + service, (_read_address, key))
-        case [b"queue", b"line" | b"dlq-line", _]:
+        case [b"queue" | b"priority-queue", b"line" | b"dlq-line", _]:
             return _Holding("consumer", name, owner)
-        case [b"queue", _, b"claim", *_]:
+        case [b"queue" | b"priority-queue", _, b"claim", *_]:
             return _Holding("claim", name, owner)
         case [b"once", b"owners", *_] | [b"saga", b"work", b"owners", *_]:
             return _Holding("work", name)

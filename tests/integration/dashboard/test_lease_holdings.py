@@ -75,6 +75,8 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
             queue = recipes.Queue(client, "mail")
             leases = [(await client.grant_lease(TTL_S)).id for _ in range(3)]
             await queue.put("item")
+            urgent = recipes.PriorityQueue(client, "urgent")
+            await urgent.put("item")
             registration = recipes.Registry(client).register("billing", "127.0.0.1:1", ttl=TTL_S)
             once = recipes.once(client, key=lambda id: id, name="pay")(forever)
             # This key has the form of a registration, but an invalid value.
@@ -87,14 +89,15 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
                 expect(hold(recipes.DoubleBarrier(client, "round", 2, TTL_S, owner="p")), "party", "round", "p", False),
                 expect(recipes.Barrier(client, "gate").close(owner="g", lease=leases[0]), "barrier", "gate", "g", None),
                 expect(hold(queue.take(owner="c")), "claim", "mail", "c", None),
+                expect(hold(urgent.take(owner="u")), "claim", "urgent", "u", None),
                 expect(hold(registration), "registration", "services: billing", "127.0.0.1:1", None),
                 expect(once("id"), "work", "pay", None, None),
                 expect(client.put("plain/key", "secret", lease=leases[1]), "keys", "", None, None),
                 expect(broken, "registration", "bad: a", None, None),
             )
             await eventually(lambda: (*lock, "next", True) in shown, "the waiter to hold")
-            # The view has nothing but the eleven rows above and the lock's new holder.
-            assert len(shown) == 12, shown
+            # The view has nothing but the twelve rows above and the lock's new holder.
+            assert len(shown) == 13, shown
         finally:
             for task in tasks:
                 task.cancel()
