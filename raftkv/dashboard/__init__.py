@@ -9,6 +9,8 @@ The CLI process serves the page, so the page keeps working when any node dies. D
     sampled_lists   updates a tab's list of keys, locks or leases
     key_routes      answers the key browser, with `key_folders` for lists and `key_edits` for writes
     job_list        lists and controls jobs
+    queue_list      lists queues and their items, and retries and removes items; `queue_health` finds their troubles
+    polling         repeats the reads of those two
     routes          defines the HTTP API
     server          serves the API, and uses `access` to decide which requests are allowed
     static/         is the page itself: ES modules, without a build step, beginning at `main.js`
@@ -27,6 +29,8 @@ filter on each write, and do the following work:
     Leases      Every 2 s, the owner of each lock or recipe on the page, and the first 1,000 keys of its queue. If
                 nested locks fill those, a search below the lock's name.
     Jobs        One or two requests per job each second, and the names of all keys under the prefix.
+    Queues      Each second, up to about 20 requests per queue, one per listed item, and the names of the keys under the
+                prefix, apart from those of recipes. Counting visits the keys of all items.
 
-If their reads are slow, the Leases and Jobs views pause between reads for up to 20 times as long as the reads took.
+If their reads are slow, Leases, Jobs and Queues pause between reads for up to 20 times as long as the reads took.
 """

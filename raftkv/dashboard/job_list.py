@@ -5,27 +5,23 @@ Requests identify a job by its name in hex. Times are Unix times.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from datetime import datetime
 
 from raftkv.client import PermissionDenied
 from raftkv.dashboard.key_folders import readable_places
-from raftkv.dashboard.key_routes import Fields, Handler, hex_field
+from raftkv.dashboard.key_routes import Fields, Handler, hex_field, offset_field
 from raftkv.dashboard.keys import as_text
-from raftkv.dashboard.live import LiveCluster, wait_at_most
+from raftkv.dashboard.live import LiveCluster
 from raftkv.dashboard.lock_holders import Row
-from raftkv.dashboard.node_feed import dashboard_time
+from raftkv.dashboard.polling import Poller
 from raftkv.recipes import Job, JobRun, Jobs
 
 JOBS_PER_PAGE = 20
 STANDBY_SHOWN = 10
 # The page shows at most this much of each text. The job recipe has already shortened the error messages.
 TEXT_BYTES_MAX = 2000
-PAUSE_MIN_S = 1.0
-PAUSE_FACTOR = 20
-"""The pause between two reads of the jobs is this many times as long as a read takes."""
 
 
 class JobList:
@@ -40,17 +36,14 @@ class JobList:
         # Keep a `Jobs` object for each recently used prefix. The object caches its search for the jobs under a prefix,
         # which is costly if the prefix has many keys.
         self._jobs_for = functools.lru_cache(16)(lambda _prefix: Jobs(live.client))
-        # One event for each open Jobs view. All are set after an action on a job, so that the views show the effect of
-        # the action at once.
-        self._page_events: set[asyncio.Event] = set()
+        self._poller = Poller(live)
 
     def writes(self) -> dict[str, Handler]:
         """Return the handlers of the POST requests that run, pause and resume a job, by URL path."""
 
         async def act(action: Callable[[Jobs, bytes], Awaitable[Job]], fields: Fields) -> Row:
             await action(Jobs(self._live.client), hex_field(fields, "job"))
-            for acted in self._page_events:
-                acted.set()
+            self._poller.refresh()
             return {}
 
         actions = {"run-job": Jobs.run_now, "pause-job": Jobs.pause, "resume-job": Jobs.resume}
@@ -62,45 +55,29 @@ class JobList:
         If `query` has `attention=1`, the list has only the jobs that need attention, such as those whose last run
         failed.
         """
-        cursor = query.get("cursor") or "0"
-        if not (cursor.isdecimal() and len(cursor) <= 9):
-            raise ValueError(f"cursor: {cursor!r} is not the `next` value of a page")
         prefix = hex_field(query, "prefix", default="")
-        return self._pages(prefix, int(cursor), only_troubled=query.get("attention") == "1")
+        read = functools.partial(self._page, prefix, offset_field(query), only_troubled=query.get("attention") == "1")
+        return self._poller.follow(read)
 
-    async def _pages(self, prefix: bytes, offset: int, *, only_troubled: bool) -> AsyncGenerator[Row]:
-        took_s = 0.0
-        self._page_events.add(acted := asyncio.Event())
-        self._live.open_list_count += 1
+    async def _page(self, prefix: bytes, offset: int, *, only_troubled: bool) -> Row:
+        places = None
         try:
-            while True:
-                acted.clear()
-                started = dashboard_time()
-                places = None
-                try:
-                    jobs = await self._jobs_for(prefix).list(prefix)
-                except PermissionDenied:
-                    jobs = ()
-                    places = [each["id"] for each in await readable_places(self._live.client, self._user)]
-                previous_s, took_s = took_s, dashboard_time() - started
-                troubled = tuple(job for job in jobs if job.attention)
-                listed = troubled if only_troubled else jobs
-                end = offset + JOBS_PER_PAGE
-                yield {
-                    "jobs": [_job_row(job) for job in listed[offset:end]],
-                    "count": len(jobs),
-                    "troubled": len(troubled),
-                    "next": str(end) if end < len(listed) else "",
-                    # If the user may not read `prefix`, this lists the keys and prefixes that the user may read.
-                    # Otherwise it is None.
-                    "readable": places,
-                }
-                # Base the pause on the faster of the last two reads. A single slow read, such as a search for jobs or a
-                # read during a failover, must not freeze the page.
-                await wait_at_most(acted, max(PAUSE_MIN_S, PAUSE_FACTOR * min(previous_s, took_s)))
-        finally:
-            self._live.open_list_count -= 1
-            self._page_events.remove(acted)
+            jobs = await self._jobs_for(prefix).list(prefix)
+        except PermissionDenied:
+            jobs = ()
+            places = [each["id"] for each in await readable_places(self._live.client, self._user)]
+        troubled = tuple(job for job in jobs if job.attention)
+        listed = troubled if only_troubled else jobs
+        end = offset + JOBS_PER_PAGE
+        return {
+            "jobs": [_job_row(job) for job in listed[offset:end]],
+            "count": len(jobs),
+            "troubled": len(troubled),
+            "next": str(end) if end < len(listed) else "",
+            # If the user may not read `prefix`, this lists the keys and prefixes that the user may read. Otherwise it
+            # is None.
+            "readable": places,
+        }
 
 
 def _job_row(job: Job) -> Row:

@@ -9,13 +9,26 @@ from typing import Any
 
 from raftkv.client import AsyncClient, ConditionFailed, Delete, DeleteResult, Key
 from raftkv.dashboard.keys import whole_version
+from raftkv.recipes.for_cli import parse_queue_key
 
 # Deleting a prefix with a million keys takes longer than the client's usual timeout.
 PREFIX_TIMEOUT_S = 300.0
+QUEUE_KEY_REFUSAL = (
+    "Not saved: this key belongs to an item of a queue, which counts a write as a delivery. "
+    "To change an item, open it under Queues and choose “Correct the value”. To add one, use Queue.put."
+)
 
 
 async def put(client: AsyncClient, key: bytes, value: bytes, revision: int) -> dict[str, Any]:
-    """Write a key if it was last changed in `revision`, and keep its lease. With revision 0, the key must not exist."""
+    """Write a key if it was last changed in `revision`, and keep its lease. With revision 0, the key must not exist.
+
+    Raises:
+        ValueError: the key belongs to an item of a queue.
+    """
+    # A write of an item counts as a delivery and wakes no consumer. A new key could duplicate an item that has just
+    # been processed or has died, and a claim that is written by hand would block its item for good.
+    if parse_queue_key(key):
+        raise ValueError(QUEUE_KEY_REFUSAL)
     try:
         result = await client.put(key, value, if_revision=revision, ignore_lease=revision > 0)
     except ConditionFailed as error:

@@ -21,6 +21,7 @@ from raftkv.dashboard import sampled_lists
 from raftkv.dashboard.job_list import JobList
 from raftkv.dashboard.key_routes import Fields, Handler, hex_field, key_reads, key_writes
 from raftkv.dashboard.live import LiveCluster
+from raftkv.dashboard.queue_list import QueueList
 from raftkv.dashboard.story_file import story_file
 from raftkv.local.errors import LocalClusterError
 
@@ -39,10 +40,18 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
     change data are accepted only if the cluster is a local cluster on this machine.
     """
     jobs = JobList(live, user)
+    queues = QueueList(live, user)
+    writes = key_writes(live.client) | jobs.writes() | queues.writes()
 
     def read_route(path: str, read: Handler) -> Route:
         async def handle(request: Request) -> Response:
             return JSONResponse(await read(request.query_params))
+
+        return _route("GET", path, handle)
+
+    def stream_route(path: str, follow: Callable[[Fields], AsyncGenerator[dict[str, Any]]]) -> Route:
+        async def handle(request: Request) -> Response:
+            return _Stream(follow(request.query_params))
 
         return _route("GET", path, handle)
 
@@ -86,9 +95,6 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         pages = sampled_lists.follow_list(live, sample_request)
         return _Stream(pages if query.get("values") == "1" else _without_values(pages))
 
-    async def follow_jobs(request: Request) -> Response:
-        return _Stream(jobs.follow(request.query_params))
-
     async def story(request: Request) -> Response:
         """Return the recording of the failover in the requested Raft term, as a self-contained HTML file."""
         stored_story = live.view.stories.get(request.path_params["term"])
@@ -111,13 +117,17 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         _route("GET", "keys", follow_keys),
         _route("GET", "locks", partial(follow_list, SampleRequest.LOCKS)),
         _route("GET", "leases", partial(follow_list, SampleRequest.LEASES)),
-        _route("GET", "jobs", follow_jobs),
+        stream_route("jobs", jobs.follow),
+        stream_route("queues", queues.follow_queues),
+        stream_route("queue", queues.follow_items),
+        stream_route("queue-item", queues.follow_item),
+        read_route("queue-value", queues.read_value),
         *(read_route(path, read) for path, read in key_reads(live, user).items()),
         _route("GET", "stories/{term:int}", story),
         _route("POST", "faults", run_fault_action),
         _route("POST", "load", set_load),
         write_route("revoke", revoke),
-        *(write_route(path, write) for path, write in (key_writes(live.client) | jobs.writes()).items()),
+        *(write_route(path, write) for path, write in writes.items()),
     ]
 
 

@@ -66,13 +66,16 @@ def api(raftkv_or_etcd: Cluster) -> Iterator[Api]:
 
 
 def writes(key: bytes, revision: int, lease: int) -> dict[str, dict[str, Any]]:
-    """The body of a request for each route that writes. Each one would change `key`, or the job of that name."""
+    """The body of a request for each route that writes. Each one would change `key`, or its job or queue."""
+    queue = {"queue": key, "kind": "queue"}
     return {
         "put": {"key": key, "value": b"changed", "revision": revision},
         "delete": {"key": key, "revision": revision},
         "delete-prefix": {"prefix": key, "revision": revision},
         "revoke": {"lease": f"{lease:x}"},
         **{f"{action}-job": {"job": key} for action in ("run", "pause", "resume")},
+        **{f"{action}-item": {**queue, "item": b"0/1"} for action in ("retry", "remove")},
+        **{f"{action}-dead": {**queue, "revision": revision} for action in ("retry", "remove")},
     }
 
 

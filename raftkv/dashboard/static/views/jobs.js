@@ -1,17 +1,17 @@
 // Scheduled and leader-only jobs: who runs them, how their runs have gone, and the buttons that control them.
 import { post, useAction } from "../lib/api.js";
-import { fromAddress, fromHex, keyText, toAddress, toHex } from "../lib/bytes.js";
+import { fromAddress, toAddress, toHex } from "../lib/bytes.js";
 import { dayAndClock, duration, number } from "../lib/format.js";
 import { html, useMemo, useState } from "../lib/ui.js";
 import { AddressField } from "../parts/address_field.js";
 import { Confirmation } from "../parts/confirmation.js";
 import { usePagedStream } from "../parts/pager.js";
+import { ReadablePrefixes } from "../parts/readable_prefixes.js";
 import { Runs } from "../parts/runs.js";
 import { Button, Card, Choice, Empty, Facts, Heading, Problem } from "../parts/shell.js";
 
 const linkFor = (prefix) => `#jobs/${toAddress(prefix)}`;
-const process = (name) =>
-  html`<div class=${name ? "data" : "muted"}>${name || "an unnamed process"}</div>`;
+const process = (name) => html`<div class=${name ? "data" : "muted"}>${name || "an unnamed process"}</div>`;
 
 function nextTime({ nextTime: time, paused, at }) {
   if (time == null) return paused && "none until it is resumed";
@@ -76,12 +76,7 @@ function Job({ job, mayWrite }) {
 }
 
 function Nothing({ page: { readable, count, troubled }, prefix }) {
-  if (readable) {
-    const link = (id) => html`<a class="data" href=${linkFor(fromHex(id))}>${keyText(fromHex(id))}</a><br />`;
-    return html`<${Empty} title="You may not read all of these keys">
-      Enter a prefix that your roles allow.<br />${readable.map(link)}
-    <//>`;
-  }
+  if (readable) return html`<${ReadablePrefixes} ids=${readable} linkFor=${linkFor} />`;
   if (count) return html`<${Empty} title=${troubled ? "No jobs on this page" : "No job needs attention"} />`;
   if (prefix) return html`<${Empty} title="No job's name begins with this prefix" />`;
   return html`

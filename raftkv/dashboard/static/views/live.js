@@ -8,12 +8,14 @@ import { Jobs } from "./jobs.js";
 import { Keys } from "./keys.js";
 import { Leases, Locks } from "./leases.js";
 import { Members } from "./members.js";
+import { Queues } from "./queues.js";
 
 const VIEWS = [
   ["cluster", "Cluster", Cluster],
   ["failovers", "Failovers", Failovers],
   ["keys", "Keys", Keys],
   ["jobs", "Jobs", Jobs],
+  ["queues", "Queues", Queues],
   ["locks", "Locks", Locks],
   ["leases", "Leases", Leases],
   ["members", "Members", Members],
@@ -35,7 +37,8 @@ export function Live({ hello }) {
   const [name, , View] = VIEWS.find(([each]) => each === (requestedView || "cluster")) ?? [];
   const content = () => {
     if (!View) return html`<${NotFound} title="There is no such view" link="#cluster" linkText="Show the cluster" />`;
-    if (!cluster.nodes?.length) return html`<${Empty} title="Looking for the cluster">${hello.endpoints.join(", ")}<//>`;
+    if (!cluster.nodes?.length)
+      return html`<${Empty} title="Looking for the cluster">${hello.endpoints.join(", ")}<//>`;
     return html`
       ${!VIEWS_OF_ELECTIONS.includes(View) && html`<${Staleness} cluster=${cluster} />`}
       <${View} cluster=${cluster} ...${rights} argument=${argument} />

@@ -4,6 +4,7 @@ import { keyText, plainText, toArray, toHex } from "../../lib/bytes.js";
 import { number, plural } from "../../lib/format.js";
 import { isJson } from "../../lib/json.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../../lib/ui.js";
+import * as queues from "../queues/place.js";
 import { Card, Choice, Problem } from "../shell.js";
 import { DeleteKey } from "./deletion.js";
 import { drafts, Editor } from "./editor.js";
@@ -84,6 +85,13 @@ function CopyButton({ text, children }) {
 
 const CloseLink = ({ place }) => html`<a href=${linkTo({ ...place, key: undefined })}>Close</a>`;
 
+const QueueNote = ({ item }) => html`
+  <p>
+    This key belongs to an item of a queue, which would count an edit as a delivery.${" "}
+    <a href=${queues.linkTo(queues.placeOf(item))}>Open the item under Queues</a> to correct, retry or remove it.
+  </p>
+`;
+
 /** `trigger` is for `useFetched`, and `onWritten` sets it off. */
 export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
   const name = place.key;
@@ -107,13 +115,14 @@ export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
   const download = () =>
     saveFile(new Blob([toArray(latest.bytes)]), keyText(name.slice(folderOf(name).length)) || "value");
   const copiedValue = () => (plain.form === "crlf" ? plain.text.replaceAll("\n", "\r\n") : plain.text);
+  const mayEdit = mayWrite && !history.queueItem;
   const content = () => {
     if (action === "edit")
       return html`<${Editor} name=${name} version=${latest} onSaved=${onSaved} onCancel=${endAction} />`;
     if (!latest.revision) {
       return html`
         <p class="muted">This key does not exist.</p>
-        ${mayWrite && html`<div><button onClick=${() => setAction("edit")}>Create it</button></div>`}
+        ${mayEdit && html`<div><button onClick=${() => setAction("edit")}>Create it</button></div>`}
       `;
     }
     return html`
@@ -123,7 +132,7 @@ export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
         ${
           mayWrite &&
           html`<div class="row">
-            <button onClick=${() => setAction("edit")}>Edit</button>
+            ${mayEdit && html`<button onClick=${() => setAction("edit")}>Edit</button>`}
             <button class="risky" onClick=${() => setAction("delete")}>Delete</button>
           </div>`
         }
@@ -144,6 +153,7 @@ export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
     <${Card} title="Key" kind="key-details" aside=${html`<${CloseLink} place=${place} />`}>
       <h3 class="data key-name" tabindex="-1" ref=${heading}>${keyText(name)}</h3>
       <${Problem} text=${history.error || latest.error} />
+      ${history.queueItem && html`<${QueueNote} item=${history.queueItem} />`}
       ${latest.bytes !== undefined && content()}
       ${action === "delete" && html`<${DeleteKey} name=${name} version=${latest} onDone=${onDone} onClose=${endAction} />`}
     <//>

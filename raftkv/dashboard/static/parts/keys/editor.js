@@ -1,21 +1,11 @@
 // The form that creates or edits a key. A save succeeds only if the key is still as the user last saw it.
 import { post, useAction } from "../../lib/api.js";
-import {
-  escapedText,
-  ESCAPES_HINT,
-  fromEscaped,
-  hasEscapes,
-  keyText,
-  plainText,
-  toHex,
-  valueBytes,
-  valueText,
-} from "../../lib/bytes.js";
+import { ESCAPES_HINT, fromEscaped, hasEscapes, keyText, toHex, valueBytes, valueText } from "../../lib/bytes.js";
 import { number, plural } from "../../lib/format.js";
-import { formatJson, isJson } from "../../lib/json.js";
 import { html, useLayoutEffect, useMemo, useRef, useSettled, useState } from "../../lib/ui.js";
 import { Button, Problem } from "../shell.js";
-import { Difference, FORM_NOTES, Value } from "./value.js";
+import { Difference, Value } from "./value.js";
+import { ValueField } from "./value_field.js";
 
 const COMPARISON_PAUSE_MS = 100; // comparing large values after each keystroke would slow down typing
 
@@ -71,7 +61,7 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
     drafts.set(name, { ...(drafts.get(name) ?? draft), ...fields });
     setDraft(drafts.get(name));
   };
-  const { text, form, nameText, conflict } = draft;
+  const { nameText, conflict } = draft;
   const key = name || fromEscaped(nameText);
   const {
     run: save,
@@ -95,13 +85,6 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
     field.focus();
     field.selectionStart = field.selectionEnd = name ? 0 : field.value.length;
   }, []);
-  const isValidJson = useMemo(() => form !== "escaped" && isJson(text), [text, form]);
-  const isBrokenJson = form !== "escaped" && !isValidJson && /^\s*(\{|\[\s*["{[])/.test(text);
-  const mayUnescape = useMemo(() => form !== "escaped" || plainText(fromEscaped(text)), [text, form]);
-  const toggleEscapes = () =>
-    change(
-      form === "escaped" ? valueText(valueBytes(draft)) : { text: escapedText(valueBytes(draft)), form: "escaped" },
-    );
   // After a conflict, pressing the same keys again must not overwrite anything.
   useLayoutEffect(() => void (conflict && element.current.querySelector("textarea").focus()), [conflict]);
   const saveOnControlEnter = (event) =>
@@ -109,26 +92,9 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
   return html`
     <div class="editor" ref=${element} onKeyDown=${saveOnControlEnter}>
       ${!name && html`<${NameField} text=${nameText} onInput=${(typed) => change({ nameText: typed, conflict: null })} />`}
-      <label for="edited-value">${conflict ? "Your value" : "Value"}</label>
-      <textarea
-        id="edited-value"
-        class="data"
-        rows=${conflict ? 5 : 12}
-        autocapitalize="off"
-        spellcheck=${false}
-        value=${text}
-        onInput=${(event) => change({ text: event.target.value })}
-      />
-      <div class="row small">
-        <label
-          ><input type="checkbox" checked=${form === "escaped"} disabled=${!mayUnescape} onChange=${toggleEscapes} />
-          Escapes, such as \\xff</label
-        >
-        ${isValidJson && html`<button class="text" onClick=${() => change({ text: formatJson(text) })}>Format JSON</button>`}
-        ${isBrokenJson && html`<span class="caution">This is not valid JSON.</span>`}
-        ${form === "crlf" && html`<span class="muted">${FORM_NOTES.crlf}</span>`}
+      <${ValueField} label=${conflict ? "Your value" : "Value"} rows=${conflict ? 5 : 12} ...${{ draft, change }}>
         ${version.lease && html`<span class="muted">The key keeps its lease.</span>`}
-      </div>
+      <//>
       <${Problem} text=${error || (conflict && conflictText(conflict, !draft.revision))} />
       <div class="row">
         <${Button} kind=${conflict ? "danger" : "primary"} enabled=${maySave} onClick=${save}
