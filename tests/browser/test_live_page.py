@@ -273,7 +273,7 @@ def test_firefox_shows_a_failover_and_the_other_views(url: str, client: Client, 
         window.wait_for_text("3 of 3 nodes in contact")
         client.put("browser <b>Firefox", "")
         views = {"Failovers": "votes for", "Keys": "<b>Firefox", "Locks": "No lock", "Members": client.endpoints[0]}
-        views["Jobs"] = "No jobs yet"
+        views |= {"Jobs": "No jobs yet", "Queues": "No queues yet"}
         for view, text in views.items():
             window.click(view)
             window.wait_for_text(text)

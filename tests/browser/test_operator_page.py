@@ -288,7 +288,7 @@ def test_a_follower_that_is_not_heard_and_a_cluster_without_a_majority(page: Pag
     watched.ask("pause", target="n1,n3")
     expect(detail(page)).to_have_text("An election needs 2 of 3 nodes that reach each other. n1 and n3 are paused.")
     notice = page.get_by_text("No leader is reachable, so this list may be out of date.")
-    for view in ("Keys", "Jobs", "Locks", "Leases", "Members"):
+    for view in ("Keys", "Jobs", "Queues", "Locks", "Leases", "Members"):
         page.get_by_role("link", name=view, exact=True).click()
         expect(page.get_by_role("heading", level=1)).to_contain_text(view)
         expect(notice).to_be_visible()
