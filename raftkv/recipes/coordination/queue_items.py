@@ -15,7 +15,7 @@ type ItemState = Literal["waiting", "claimed", "delayed", "dead"]
 
 
 class QueueEmpty(LockTimeout):
-    """No item of the queue became free within the timeout of `take`. The queue may hold claimed or delayed items."""
+    """`take` got no item within its timeout. The queue is empty, or its items are delayed or have gone to others."""
 
 
 class ItemRefused(Exception):
