@@ -1,8 +1,8 @@
 """Lets running work, such as a `LeaderTask`, stop and resign before SIGTERM ends the process.
 
 This applies only if the application does not handle the signal itself. The process still ends: when all work has
-stopped, after `GRACE_S`, or at a second SIGTERM. `GRACE_S` does not limit work that ends by itself, such as a queue's
-item.
+stopped, after `GRACE_S`, or at a second SIGTERM. *Finite* work, such as a queue's item, may take as long as it needs,
+and its program then gets `GRACE_S` to exit by itself.
 
 Python runs a signal handler only in the main thread, and never while that thread waits in C code. A watcher thread that
 reads the signal wake-up descriptor then acts in place of the handler. The watcher thread cannot restore the signal's
@@ -245,7 +245,8 @@ def uninstall(user: object) -> None:
 def stopping_with(stop: Callable[[], object], *, is_finite: bool = False) -> Iterator[None]:
     """Make SIGTERM call `stop` during the `with` block, and delay the exit of the process until the block ends.
 
-    The delay is at most `GRACE_S`, unless the work `is_finite`. `stop` may be called in any thread, and must not block.
+    The delay is at most `GRACE_S`. If the work `is_finite`, that time begins only at the end of the block, and the
+    program continues meanwhile. `stop` may be called in any thread, and must not block.
     """
     key = object()
     try:
@@ -259,12 +260,16 @@ def stopping_with(stop: Callable[[], object], *, is_finite: bool = False) -> Ite
         yield
     except Exception:
         # After SIGTERM, log the exception here, because the process may exit before a caller receives it.
-        if received():
+        if received() and not is_finite:
             LOG.exception("raftkv: a task failed while SIGTERM was stopping it")
         raise
     finally:
         _watch.stops.pop(key, None)
-        _watch.work.discard(key)
+        if is_finite and received():
+            # The work stays registered, so that the program can flush the results of work that counts as done.
+            _watch.deadline = real_time.monotonic() + GRACE_S
+        else:
+            _watch.work.discard(key)
         _watch.finite_work.discard(key)
         _watch.die_if_due()
         uninstall(key)

@@ -7,7 +7,6 @@ logs an error for an item that fails, and for an outage. After three deliveries,
 
 import os
 import select
-import signal
 import subprocess
 import sys
 
@@ -81,8 +80,8 @@ def test_worker_passes_over_a_bad_item_which_becomes_a_dead_letter_and_can_be_pu
 
     # The worker is idle when it gets this SIGTERM.
     worker.terminate()
-    assert worker.wait(TIMEOUT_S) == -signal.SIGTERM
-    assert "delivery 1 of item" in log.read_text()
+    assert worker.wait(TIMEOUT_S) == 0
+    assert log.read_text().count("has failed") == 3
     assert "becomes a dead letter after delivery 3" in log.read_text()
 
     printed = python("-c", PUT_BACK)
@@ -111,7 +110,7 @@ def test_worker_finishes_only_its_current_item_after_sigterm(worker, queue):
     queue.put("next")
     worker.terminate()
     assert worker.communicate(timeout=TIMEOUT_S)[0] == line
-    assert worker.returncode == -signal.SIGTERM
+    assert worker.returncode == 0
     assert queue.size() == 1
     with queue.take(timeout=0) as job:
         assert job.item.text == "next"

@@ -25,12 +25,14 @@ from raftkv.host_process import sigterm
 from raftkv.recipes import blocking
 
 kind, endpoints, name = sys.argv[1:]
-sigterm.GRACE_S = 0
 
 
 def process(value):
+    sigterm.GRACE_S = 0
     print(value.decode(), flush=True)
     sys.stdin.readline()
+    sigterm.GRACE_S = 60
+    print("buffered")
 
 
 async def main():
@@ -86,8 +88,8 @@ def test_after_sigterm_a_worker_finishes_its_item_however_long_that_takes(client
     with pytest.raises(subprocess.TimeoutExpired):
         worker.wait(0.3)
 
-    assert worker.communicate("\n", timeout=TIMEOUT_S) == ("", "")
-    assert worker.returncode == -signal.SIGTERM
+    assert worker.communicate("\n", timeout=TIMEOUT_S) == ("buffered\n", "")
+    assert worker.returncode == 0
     assert [(each.item.text, each.state, each.deliveries) for each in queue.items()] == [("second", "waiting", 0)]
 
 
@@ -100,8 +102,27 @@ def test_after_sigterm_idle_workers_leave_their_places_in_line(client, name, sta
 
     for count in (1, 0):
         workers[count].terminate()
-        assert workers[count].wait(TIMEOUT_S) == -signal.SIGTERM
+        assert workers[count].wait(TIMEOUT_S) == 0
         assert len(client.range(name, prefix=True)) == count
+
+
+def test_a_program_that_goes_on_after_sigterm_is_still_ended(raftkv_cluster, client, name):
+    Queue(client, name).put("")
+    program = f"""if True:
+        import signal, time, raftkv
+        from raftkv.host_process import sigterm
+        from raftkv.recipes.blocking import Queue
+
+        sigterm.GRACE_S = 0.5
+        client = raftkv.Client({",".join(raftkv_cluster.endpoints)!r}, timeout=60)
+        Queue(client, {name!r}).work(lambda _: signal.raise_signal(signal.SIGTERM))
+        time.sleep(600)
+        """
+
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=TIMEOUT_S, check=False)
+
+    assert ended.returncode == -signal.SIGTERM
+    assert Queue(client, name).size() == 0
 
 
 def test_ctrl_c_frees_the_item_at_once(client, name, start):
