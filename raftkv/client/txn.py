@@ -410,20 +410,24 @@ class Bundle(Branches):
     Several bundles can therefore need the same write, although a transaction may not write a key twice.
     """
 
+    namespace: bytes = b""
+    """The namespace of the recipe's client, which applies whichever client commits the bundle."""
+
 
 Op: TypeAlias = Put | Get | Delete | Branches
 """An operation of a transaction."""
 
 
 def _fill_branch(add: Callable[[], kv_pb2.RequestOp], ops: tuple[Op, ...], namespace: Namespace) -> None:
-    tails: tuple[Op, ...] = ()
+    tails: tuple[tuple[bytes, Op], ...] = ()
     for op in ops:
-        if type(op) is Bundle:
-            if op.then[-1] in tails:
-                _fill_op(add(), Branches(then=op.then[:-1]), namespace)
-                continue
-            tails += op.then[-1:]
-        _fill_op(add(), op, namespace)
+        if type(op) is not Bundle:
+            _fill_op(add(), op, namespace)
+        elif (tail := (op.namespace, op.then[-1])) in tails:
+            _fill_op(add(), Branches(then=op.then[:-1]), Namespace(op.namespace))
+        else:
+            tails += (tail,)
+            _fill_op(add(), op, Namespace(op.namespace))
 
 
 def _fill_op(message: kv_pb2.RequestOp, op: Op, namespace: Namespace) -> None:

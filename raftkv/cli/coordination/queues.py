@@ -37,6 +37,15 @@ class QueuesGroup(SuggestingGroup):
     aliases = {"ls": "list", "rm": "remove"}  # noqa: RUF012
     guesses = {"requeue": "retry", "del": "remove", "delete": "remove", "purge": "remove", "info": "show"}  # noqa: RUF012
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Look up the command. An unknown one may be the name of a queue, so say how to show that."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.UsageError as error:
+            ctx.fail(f"{error.message} To see a queue's items, run `raftkv queues show NAME`.")
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Insert `list` if the arguments are only options, as in `queues -o json`."""
         starts_with_word = bool(args) and not args[0].startswith("-")
@@ -317,4 +326,7 @@ def _call[T](settings: Settings, name: str, kind: str | None, action: Callable[[
 
 
 def _no_such_item(name: str, id: str) -> click.ClickException:
-    return click.ClickException(f"the queue {name!r} has no item {id!r}; it may have been finished, retried or removed")
+    reason = (
+        "it may have been finished, retried or removed" if "/" in id else "an ID includes the part before its slash"
+    )
+    return click.ClickException(f"the queue {name!r} has no item {id!r}; {reason}")

@@ -122,7 +122,7 @@ class Queue(Wrapper):
         """Return an operation that adds an item, for a transaction, `job.done` or `attempt.write`.
 
         This call only reads the item's place in the queue, so the items keep the order of the calls. Commit the
-        operation once, through a client with the queue's namespace.
+        operation only once.
         """
         return self._client.loop_thread.run(self._wrapped._put_op(queue.PLAIN_PRIORITY, self._encode(value), timeout))
 
@@ -167,8 +167,8 @@ class Queue(Wrapper):
         lost. If the cluster is unreachable or full, the worker logs that and keeps trying.
 
         SIGTERM acts like `stop`, provided that the main thread runs a worker and the application does not handle the
-        signal. The process then exits once the current item is finished, or at a second SIGTERM. Ctrl-C and `sys.exit`
-        end `function` and this call, and free the item at once.
+        signal. The process is ended if it has not exited 20 s after this call has returned, or at a second SIGTERM.
+        Ctrl-C and `sys.exit` end `function` and this call, and free the item at once.
 
         Args:
             ttl, owner: as in `take`.
@@ -181,7 +181,7 @@ class Queue(Wrapper):
 
         def call(claim: BlockingClaim) -> None:
             queue_worker.claim_in_work.set(claim)
-            call_synchronous(function, claim.value)
+            queue_worker.check_has_run(call_synchronous(function, claim.value))
 
         async def process(twin: Claim) -> None:
             claim = BlockingClaim(self._client, twin)

@@ -253,7 +253,8 @@ def job_of_key(key: bytes) -> tuple[bytes, Kind] | None:
 def error_text(error: BaseException) -> str:
     """Return the error as `Type: message`, shortened if it is long. A `JobFailed` gives only its message."""
     try:
-        message = str(error)
+        # A group's own message only counts its errors.
+        message = "; ".join(map(error_text, error.exceptions)) if isinstance(error, BaseExceptionGroup) else str(error)
     except Exception:  # noqa: BLE001 - the user's `__str__`
         message = ""
     parts = [message] if isinstance(error, JobFailed) and message else [type(error).__name__, message]

@@ -18,6 +18,7 @@ import contextlib
 import copy
 import inspect
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
 from typing import Any, Final, Self, TypeVar
@@ -58,7 +59,7 @@ from raftkv.recipes.coordination.queue_keys import DEAD, LIVE, Part, RisingSuffi
 from raftkv.recipes.coordination.queue_line import ItemWait, request_limit_s
 from raftkv.recipes.coordination.queue_records import first_record, sweep_if_due
 from raftkv.recipes.coordination.queue_repairs import Repairs
-from raftkv.recipes.coordination.queue_worker import QueueWorker, claim_in_work, stop_workers
+from raftkv.recipes.coordination.queue_worker import QueueWorker, check_has_run, claim_in_work, stop_workers
 from raftkv.recipes.support.background import call_in_own_task
 from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.failures import TroubleLog
@@ -76,6 +77,8 @@ PUT_BACK_PAUSE_S: Final = 0.5
 PUT_BACK_WAIT_S: Final = 5.0
 # The initial page size in the search for an unclaimed item.
 INITIAL_PAGE_SIZE: Final = 32
+# Counting the dead letters is slow on etcd, so only some looks for an item check their records for orphans.
+DEAD_CHECK_INTERVAL_S: Final = 10.0
 DELIVERIES_MAX: Final = 1_000_000
 PAGE_SIZE_MAX: Final = 1000
 PLAIN_PRIORITY: Final = b"0"
@@ -130,6 +133,8 @@ class Queue(Named):
     # The queue whose `dead_letters` this object is.
     _parent: Queue | None = None
     _is_stopped = False
+    # The event loop's time at which a look for an item has last checked the records of the dead letters.
+    _checked_dead_at = -math.inf
 
     def __init__(
         self,
@@ -200,7 +205,7 @@ class Queue(Named):
         """Return an operation that adds an item, for a transaction, `job.done` or `attempt.write`.
 
         This call only reads the item's place in the queue, so the items keep the order of the calls. Commit the
-        operation once, through a client with the queue's namespace.
+        operation only once.
         """
         return await self._put_op(PLAIN_PRIORITY, self._encode(value), timeout)
 
@@ -228,7 +233,7 @@ class Queue(Named):
     async def _put_op(self, priority: bytes, data: bytes, timeout: TimeoutArg) -> Branches:
         part = self._part
         id = new_id(priority, await self._read_revision(timeout), shared_by(self._client, RisingSuffixes).next())
-        return Bundle(then=(Put(part.items + id, data), part.keep_room()))
+        return Bundle(then=(Put(part.items + id, data), part.keep_room()), namespace=self._client.namespace)
 
     async def size(self, *, timeout: TimeoutArg = DEFAULT) -> int:
         """Return how many items there are, including those that are claimed or delayed."""
@@ -321,7 +326,7 @@ class Queue(Named):
         this call is cancelled. If the cluster is unreachable or full, the worker logs that and keeps trying.
 
         SIGTERM acts like `stop`, provided that the main thread runs the worker and the application does not handle the
-        signal. The process then exits once the current item is finished, or at a second SIGTERM.
+        signal. The process is ended if it has not exited 20 s after this call has returned, or at a second SIGTERM.
 
         Args:
             ttl, owner: as in `take`.
@@ -333,8 +338,8 @@ class Queue(Named):
 
         async def call(claim: Claim) -> None:
             claim_in_work.set(claim)
-            if inspect.isawaitable(result := function(claim.value)):
-                await result
+            result = function(claim.value)
+            check_has_run(await result if inspect.isawaitable(result) else result)
 
         await QueueWorker(self, lambda claim: call_in_own_task(partial(call, claim)), ttl, owner).run()
 
@@ -439,6 +444,15 @@ class Queue(Named):
             return event.item.version == 1 and event.key.startswith(self._part.items)
         return event.key.startswith(self._part.claims)
 
+    def _check_of_dead_if_due(self) -> tuple[Get, ...]:
+        """Return the reads that `sweep_if_due` needs for the dead letters, unless they were made a moment ago."""
+        now = asyncio.get_running_loop().time()
+        if 0 <= now - self._checked_dead_at < DEAD_CHECK_INTERVAL_S:
+            return ()
+        self._checked_dead_at = now
+        dead = self._part.dead
+        return Get(dead.items, prefix=True, keys_only=True, limit=1), first_record(dead)
+
     async def _first_free_item(self, timeout: TimeoutArg = DEFAULT) -> tuple[KeyValue | None, int]:
         """Return the first item without a claim, and the revision of the read. The item comes without its value."""
         part = self._part
@@ -446,10 +460,12 @@ class Queue(Named):
         while True:
             get_claims = Get(part.claims, prefix=True, keys_only=True)
             get_items = Get(part.items, prefix=True, keys_only=True, limit=limit)
-            reads = Branches(then=(get_claims, get_items, first_record(part)))
+            reads = Branches(then=(get_claims, get_items, first_record(part), *self._check_of_dead_if_due()))
             result = await self._client.commit(reads, guards=(), timeout=timeout)
-            claims_result, items_result, records_result = ranges_of(result)
+            claims_result, items_result, records_result, *dead_results = ranges_of(result)
             sweep_if_due(self._client, part, items_result, records_result)
+            if dead_results:
+                sweep_if_due(self._client, part.dead, *dead_results)
             claim_keys = {claim.key for claim in claims_result}
             free_item = next((item for item in items_result if part.claims + part.id_of(item) not in claim_keys), None)
             if free_item is not None or not items_result.more:

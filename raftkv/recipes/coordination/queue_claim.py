@@ -48,7 +48,7 @@ from raftkv.client.for_recipes import (
 )
 from raftkv.common.prefixes import prefix_end
 from raftkv.recipes.coordination.job_records import error_text
-from raftkv.recipes.coordination.queue_items import Failure, Item, ItemRefused, QueueEmpty
+from raftkv.recipes.coordination.queue_items import Failure, Item, QueueEmpty, is_refusal
 from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S, ItemWait, request_limit_s
 from raftkv.recipes.coordination.queue_records import (
     RELEASED,
@@ -57,9 +57,7 @@ from raftkv.recipes.coordination.queue_records import (
     decode_failure,
     encode_failure,
     find_room,
-    first_record,
     new_failure,
-    sweep_if_due,
 )
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, quoted
@@ -146,6 +144,8 @@ class Claim(RecipeLock):
     _timed_out_in_errors = "was empty: no item became available"
     _timeout_class = QueueEmpty
     _retry_delay_s: float | None = None
+    # Whether the end of this claim has moved its item to the dead letters, and has logged that.
+    _has_given_up = False
 
     def __init__(
         self, client: AsyncClient, queue: Queue, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
@@ -336,8 +336,8 @@ class Claim(RecipeLock):
         when: tuple[Comparison, ...],
         claim: ClaimAcquisition | None = None,
         timeout: TimeoutArg = DEFAULT,
-    ) -> None:
-        """Move an item to the dead letters and delete its `claim`, if the conditions `when` hold."""
+    ) -> bool:
+        """Move an item to the dead letters and delete its `claim`. Return False instead unless `when` holds."""
         live = self._queue._part
         dead = live.dead
         move: tuple[Op, ...] = (Delete(live.items + id), Delete(live.errors + id), Put(dead.items + id, data))
@@ -345,14 +345,12 @@ class Claim(RecipeLock):
         if claim is not None:
             move, room = (*move, Delete(claim.key)), (self._room_of(claim),)
         record = (Put(dead.errors + id, encode_failure(failure)), live.keep_room())
-        reads = (Get(dead.items, prefix=True, keys_only=True, limit=1), first_record(dead))
-        with_record = Branches(when, (*move, *record, *reads))
+        with_record = Branches(when, (*move, *record))
         result = await commit_with_extras(self._client, with_record, Branches(when, (*move, *room)), timeout)
         if result.succeeded:
             text = "raftkv queue %r: item %s becomes a dead letter after delivery %d: %r"
             LOG.error(text, self._name, quoted(id), failure.deliveries, failure.error)
-        if found := ranges_of(result):
-            sweep_if_due(self._client, dead, *found)
+        return result.succeeded
 
     def _room_of(self, acquisition: RecipeAcquisition) -> Branches:
         """Return the operation that puts a spare key of the same size as the claim that is being deleted.
@@ -373,10 +371,12 @@ class Claim(RecipeLock):
         when = (Key(acquisition.key).create_revision == acquisition.fence,)
         # A dead letter keeps the record of why it has died.
         is_recorded = has_failed and not part.is_dead
-        if is_recorded and (isinstance(error, ItemRefused) or self._is_last_delivery(self._deliveries)):
+        if is_recorded and (is_refusal(error) or self._is_last_delivery(self._deliveries)):
             # The move must not undo an edit or a deletion of the item.
             is_unchanged = Key(self._item_key).mod_revision == acquisition.fence
-            await self._move_to_dead_letters(item.id, item.data, failure, (*when, is_unchanged), acquisition, timeout)
+            self._has_given_up = await self._move_to_dead_letters(
+                item.id, item.data, failure, (*when, is_unchanged), acquisition, timeout
+            )
             return
 
         async def write(lease: SharedLease) -> None:

@@ -22,6 +22,13 @@ class ItemRefused(Exception):
     """Raise this while you process an item that can never succeed. The item becomes a dead letter at once."""
 
 
+def is_refusal(error: BaseException | None) -> bool:
+    """Return whether `error` is `ItemRefused`, or is a group that contains one, as a `TaskGroup` raises it."""
+    return isinstance(error, ItemRefused) or (
+        isinstance(error, BaseExceptionGroup) and any(map(is_refusal, error.exceptions))
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class Item:
     """An item of a queue."""

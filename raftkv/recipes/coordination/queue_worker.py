@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import logging
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
@@ -19,9 +20,10 @@ from raftkv.client import Closed, ConfigError, Duration, KeyValue, LockLost, Raf
 from raftkv.client.for_recipes import is_closing, wait_for_releases
 from raftkv.common.cancelling import cancellation_count
 from raftkv.common.context_variables import own_variable
+from raftkv.common.functions import deferred_kind
 from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.queue_claim import Claim, ClaimAcquisition
-from raftkv.recipes.coordination.queue_items import ItemRefused
+from raftkv.recipes.coordination.queue_items import is_refusal
 from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
 from raftkv.recipes.support.failures import FailureLog
@@ -54,6 +56,12 @@ def current_claim() -> Claim:
     return found
 
 
+def check_has_run(result: object) -> None:
+    """Raise TypeError if a worker's function has only returned work that has yet to run, such as a generator."""
+    if kind := deferred_kind(result):
+        raise TypeError(f"the function has returned {kind}, whose body has not run")
+
+
 def stop_workers(queue: Queue) -> None:
     """Stop the workers of `queue` and of its dead letters. Callable from any thread, and from a signal handler."""
     for worker in tuple(_running):
@@ -77,7 +85,7 @@ class QueueWorker:
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._worker = Worker(queue._trouble.add, has_caller=True)
-        self._failures = FailureLog()
+        self._failures = FailureLog(repeat_level=logging.ERROR)
         self._state = _State.BUSY
         self._is_stopping = False
         # The scope of the current wait for an item. A stop makes it expire.
@@ -161,18 +169,25 @@ class QueueWorker:
         """Process the item of `claim`, and end the claim's `block`. Return whether the item is done."""
         id, deliveries = quoted(claim.item.id), claim.deliveries
         failure: Exception | None = None
+
+        def log(error: Exception) -> None:
+            self._failures.add(
+                error, "raftkv queue %r: delivery %d of item %s has failed", self.queue._name, deliveries, id
+            )
+
         try:
             async with block:
                 try:
                     await self._call(claim)
                 except Exception as error:
                     failure = error
-                    # A refusal is logged when its item is given up.
-                    if not isinstance(error, ItemRefused):
-                        text = "raftkv queue %r: delivery %d of item %s has failed"
-                        self._failures.add(error, text, self.queue._name, deliveries, id)
+                    if not is_refusal(error):
+                        log(error)
                     raise
         except Exception as error:
+            # A refusal has been logged if its item could be given up.
+            if failure is not None and is_refusal(failure) and not claim._has_given_up:
+                log(failure)
             if error is not failure:
                 if not isinstance(error, RaftkvError):
                     raise

@@ -27,10 +27,15 @@ LASTING_S: Final = 4.0
 class FailureLog:
     """Logs the failures of one object, and limits how many of them are logged as errors.
 
-    Each class of exception is logged as an error at most once a minute, and as a warning in between.
+    Each class of exception is logged as an error with its traceback at most once a minute. In between, it is logged at
+    `repeat_level` without a traceback.
     """
 
-    def __init__(self) -> None:
+    # A pickle of an earlier version lacks this attribute.
+    _repeat_level = logging.WARNING
+
+    def __init__(self, repeat_level: int = logging.WARNING) -> None:
+        self._repeat_level = repeat_level
         self._logged_at: dict[tuple[object, type[BaseException]], float] = {}
 
     def add(self, error: BaseException, text: str, *arguments: object, source: object = None) -> None:
@@ -42,7 +47,7 @@ class FailureLog:
         now = time.monotonic()
         is_failover = classify(error) in (Trouble.OUTAGE, Trouble.LOST, Trouble.CLOSED)
         if is_failover or now < self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S:
-            LOG.warning("%s: %r", text % arguments, error)
+            LOG.log(logging.WARNING if is_failover else self._repeat_level, "%s: %r", text % arguments, error)
         else:
             self._logged_at[kind] = now
             LOG.error("%s: %r", text % arguments, error, exc_info=error)

@@ -90,6 +90,8 @@ def test_an_operator_finds_corrects_and_retries_a_poison_item(queue, queues, cal
     new_id = queues("retry", name, id, "--value", "-", "-o", "json", stdin=b"ada@example.org")["new_id"]
     for command in ("show", "retry", "remove"):
         assert f"has no item {id!r}" in queues(command, name, id, code=1)
+    assert "an ID includes the part before its slash" in queues("show", name, new_id.partition("/")[2], code=1)
+    assert "run `raftkv queues show NAME`" in queues(name, code=2)
     with queue.take(timeout=30) as job:
         assert (job.item.id.decode(), job.item.text, job.deliveries) == (new_id, "ada@example.org", 1)
 

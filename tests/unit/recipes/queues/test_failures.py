@@ -244,3 +244,18 @@ async def test_the_next_look_deletes_the_records_of_items_that_are_gone(make, st
     await asyncio.sleep(1)
 
     assert records(store) == [b"mails/.queue/all/error/" + ids[-1]]
+
+
+async def test_a_consumer_of_the_live_items_deletes_the_records_of_dead_letters_that_are_gone(make, store):
+    client = make()
+    queue = Queue(client, "mails", max_deliveries=1)
+    for _ in range(3):
+        await queue.put("mail")
+        await fail_once(queue)
+    await client.delete("mails/.queue/dlq/item/", prefix=True)
+
+    with pytest.raises(QueueEmpty):
+        await queue.take(timeout=15).acquire()
+
+    await asyncio.sleep(1)
+    assert records(store) == []

@@ -32,6 +32,16 @@ async def test_one_transaction_adds_many_items_in_order_after_those_of_other_cli
     assert await texts(queue) == ["first", "second", *map(str, range(50)), "last"]
 
 
+async def test_an_item_goes_to_its_queue_whichever_namespace_commits_it(make, store):
+    async with raftkv.AsyncClient(store.member.config.listen_client, namespace="shop/") as shop:
+        queues = Queue(shop, "mails"), Queue(shop.with_options(namespace="bank/"), "mails")
+
+        await make().txn().then(await queues[0].put_op("order"), await queues[1].put_op("payment")).commit()
+
+        assert [await texts(queue) for queue in queues] == [["order"], ["payment"]]
+        assert {b"shop/mails/.queue/spare", b"bank/mails/.queue/spare"} <= store.items.keys()
+
+
 async def test_only_the_chosen_branch_adds_its_items(make):
     client = make()
     queue = PriorityQueue(client, "mails")

@@ -63,7 +63,8 @@ async def test_an_item_that_cannot_be_decoded_becomes_a_dead_letter_that_can_be_
     assert "no JSON" in repr(letter)
     assert letter.failure.error.startswith("ValueError: the value does not fit Json(Mail)")
     assert "delivery 1 of item" in errors(caplog)[0]
-    assert "becomes a dead letter after delivery 2" in errors(caplog)[1]
+    assert "delivery 2 of item" in errors(caplog)[1]
+    assert "becomes a dead letter after delivery 2" in errors(caplog)[2]
 
 
 async def test_get_and_take_decode_too_and_a_decoded_item_can_be_pickled(make):
@@ -97,6 +98,50 @@ async def test_a_refused_item_is_given_up_at_its_first_delivery(make, caplog):
     assert letter.deliveries == 1
     [logged] = errors(caplog)
     assert "ItemRefused: no such address" in logged
+
+
+async def test_a_refusal_in_a_task_group_counts_and_is_recorded(make):
+    queue = Queue(make(), "mails")
+    await queue.put("ada")
+
+    async def refuse():
+        raise ItemRefused("no such address")
+
+    async def send(mail):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(refuse())
+
+    await work_for(1, queue, send)
+
+    [letter] = await queue.items("dead")
+    assert letter.failure.error == "ExceptionGroup: ItemRefused: no such address"
+
+
+async def test_a_refusal_is_logged_although_its_item_cannot_be_moved(make, caplog):
+    client = make()
+    queue = Queue(client, "mails")
+    await queue.put("ada")
+
+    async def refuse(mail):
+        await client.maintenance.arm(raftkv.Alarm(0, "NOSPACE"))
+        raise ItemRefused("no such address")
+
+    await work_for(1, queue, refuse)
+
+    assert any("no such address" in each for each in errors(caplog))
+
+
+async def test_an_item_is_not_removed_by_a_function_that_only_returns_a_generator(make):
+    queue = Queue(make(), "mails", max_deliveries=1)
+    await queue.put("ada")
+
+    def send(mail):
+        yield mail
+
+    await work_for(1, queue, lambda mail: send(mail=mail))
+
+    [letter] = await queue.items("dead")
+    assert "whose body has not run" in letter.failure.error
 
 
 async def test_by_default_a_bad_item_does_not_block_the_others(make):
