@@ -31,10 +31,10 @@ RECORD = Path(__file__).with_name("record.txt")
 # These names do no work between their callers' calls, apart from renewing leases, or they are only values and errors.
 NOT_IN_THE_BACKGROUND = """
     Attempt Barrier BreakerOpen Bulkhead CacheOptions CacheStats CircuitBreaker Claim Codec Counter DeadlineBlock
-    DoubleBarrier DualContextManager FollowedKeys HybridClock IdParts Ids Instance Item Job JobFailed JobPlan JobRun
-    Jobs LogEvent LogState NeedsPerson Permit ReadLock ReadWriteLock RetryAttempt Retrying SafeMode SagaEntry SagaState
-    ScheduledRun Semaphore Step StepAttempt StepRefused TimeIsUp Timestamp VersionConflict WriteLock current_attempt
-    deadline once retry time_left
+    DoubleBarrier DualContextManager Failure FollowedKeys HybridClock IdParts Ids Instance Item ItemInfo ItemRefused Job
+    JobFailed JobPlan JobRun Jobs LogEvent LogState NeedsPerson Permit QueueCounts QueueEmpty ReadLock ReadWriteLock
+    RetryAttempt Retrying SafeMode SagaEntry SagaState ScheduledRun Semaphore Step StepAttempt StepRefused TimeIsUp
+    Timestamp VersionConflict WriteLock current_attempt current_claim deadline once retry time_left
 """
 
 
