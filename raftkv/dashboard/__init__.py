@@ -29,7 +29,7 @@ filter on each write, and do the following work:
     Leases      Every 2 s, the owner of each lock or recipe on the page, and the first 1,000 keys of its queue. If
                 nested locks fill those, a search below the lock's name.
     Jobs        One or two requests per job each second, and the names of all keys under the prefix.
-    Queues      Each second, up to about 20 requests per queue, one per listed item, and the names of the keys under the
+    Queues      Each second, up to about 30 requests per queue, one per listed item, and the names of the keys under the
                 prefix, apart from those of recipes. Counting visits the keys of all items.
 
 If their reads are slow, Leases, Jobs and Queues pause between reads for up to 20 times as long as the reads took.

@@ -9,7 +9,9 @@ from __future__ import annotations
 import base64
 import dataclasses
 import functools
+import hashlib
 import re
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from datetime import UTC
 from typing import get_args
@@ -37,6 +39,7 @@ ERROR_BYTES_MAX = 2000
 SEARCH_REUSE_MAX_S = 60.0
 """A search for queues is reused for `PAUSE_FACTOR` times as long as it took, but no longer than this."""
 
+_CONFLICTS = {"ITEM_CLAIMED": "claimed", "ITEM_CHANGED": "changed"}
 # The beginning of an error that cannot quote a value: the recipe's own words, or the name of an exception's class.
 _SUMMARY = re.compile("|".join([*map(re.escape, (NOT_RECORDED, RELEASED, UNREPORTED)), r"_*[A-Z]\w*(?=: |\Z)"]))
 
@@ -59,7 +62,7 @@ class QueueList:
         self._client = live.client
         self._user = user
         self._poller = Poller(live)
-        self._health = QueueHealth()
+        self._health = QueueHealth(live.client)
         self._search_for = functools.lru_cache(16)(lambda _prefix: _Search())
 
     def follow_queues(self, query: Fields) -> AsyncGenerator[Row]:
@@ -84,6 +87,8 @@ class QueueList:
                 "queues": listed[offset:end],
                 "count": len(rows),
                 "troubled": len(troubled),
+                # With many queues, the pause until the next update is long.
+                "at": time.time(),
                 "next": str(end) if end < len(listed) else "",
                 # If the user may not read `prefix`, this lists the keys and prefixes that the user may read.
                 "readable": places,
@@ -105,10 +110,14 @@ class QueueList:
 
         async def read() -> Row:
             items = await queue.items(state, after=after, limit=ITEMS_PER_PAGE + 1, values=with_values)
+            row = await self._queue_row(found)
             return {
-                "queue": await self._queue_row(found),
+                "queue": row,
                 "state": state or "",
-                "items": [_item_row(each, with_values=with_values) for each in items[:ITEMS_PER_PAGE]],
+                "items": [
+                    _item_row(each, with_values=with_values) | {"claimedFor": self._health.claimed_s(row["id"], each)}
+                    for each in items[:ITEMS_PER_PAGE]
+                ],
                 "next": items[-2].id.hex() if len(items) > ITEMS_PER_PAGE else "",
             }
 
@@ -121,28 +130,29 @@ class QueueList:
 
         async def read() -> Row:
             info = await queue.info(id)
-            return {"item": info and _item_row(info, with_values=True)}
+            return {"item": info and _item_row(info, with_values=True) | {"digest": _digest(info)}}
 
         return self._poller.follow(functools.partial(_unless_denied, read))
 
     async def read_value(self, query: Fields) -> Row:
-        """Return the whole value of an item, or None if the item does not exist."""
+        """Return the whole value of an item and its "digest", or None if the item does not exist."""
         info = await self._named(query)[1].info(hex_field(query, "item"))
-        return {"value": info and base64.b64encode(info.item.data).decode()}
+        return {"value": info and base64.b64encode(info.item.data).decode(), "digest": info and _digest(info)}
 
     def writes(self) -> dict[str, Handler]:
         """Return the handlers of the POST requests that retry and remove items, by URL path.
 
         A request for an item that a worker has claimed changes nothing and returns a "conflict", unless it has "force".
+        So does a retry whose "digest" is not that of the stored value.
         """
 
         async def act(action: Callable[[Queue, Fields], Awaitable[Row]], fields: Fields) -> Row:
             try:
                 return await action(self._named(fields)[1], fields)
             except ConditionFailed as error:
-                if error.code != "ITEM_CLAIMED":
+                if error.code not in _CONFLICTS:
                     raise
-                return {"conflict": "claimed"}
+                return {"conflict": _CONFLICTS[error.code]}
             finally:
                 self._poller.refresh()
 
@@ -175,7 +185,7 @@ class QueueList:
             counts = await queue.counts()
             return row | {
                 "counts": dataclasses.asdict(counts),
-                "troubles": await self._health.troubles(id, queue, counts),
+                "troubles": await self._health.troubles(id, found, counts),
             }
         except PermissionDenied:
             return row | {"counts": None, "troubles": []}
@@ -190,8 +200,14 @@ async def _unless_denied(read: Callable[[], Awaitable[Row]]) -> Row:
 
 
 async def _retry(queue: Queue, fields: Fields) -> Row:
+    id = hex_field(fields, "item")
     correction = {"value": value_field(fields)} if "value" in fields else {}
-    new_id = await queue.retry(hex_field(fields, "item"), force=fields.get("force") is True, **correction)
+    # Each delivery changes the item's revision, so a correction is conditional on the value instead.
+    if "digest" in fields and (info := await queue.info(id)):
+        if _digest(info) != fields["digest"]:
+            return {"conflict": "changed"}
+        correction["if_data"] = info.item.data
+    new_id = await queue.retry(id, force=fields.get("force") is True, **correction)
     return {"item": new_id.hex()}
 
 
@@ -213,6 +229,10 @@ def _counted_revision(fields: Fields) -> int:
     if not (revision := revision_field(fields)):
         raise ValueError("revision: must be the revision of the queue's counts")
     return revision
+
+
+def _digest(info: ItemInfo) -> str:
+    return hashlib.sha256(info.item.data).hexdigest()
 
 
 def _item_row(info: ItemInfo, *, with_values: bool) -> Row:

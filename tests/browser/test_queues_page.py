@@ -99,6 +99,7 @@ def test_a_poison_item_is_found_corrected_and_retried(page: Page, url: str, clie
     expect(page.locator("main :is(img, script, b)")).to_have_count(0)
     click(page, "Retry the item")
     expect(page.get_by_text("No dead letters")).to_be_visible()
+    expect(page.get_by_text(f"Retried the item as {queue.items()[0].id.decode()}.")).to_be_visible()
     with queue.take(timeout=60) as job:
         assert job.value == b'{"to": "ada@example.org"}'
         assert job.deliveries == 1
@@ -132,7 +133,7 @@ def test_an_item_is_taken_from_its_worker_only_on_purpose(page: Page, url: str, 
     job.acquire()
     double_click(confirm, expect(page.get_by_role("alert")).to_be_visible)
     expect(confirm).to_be_disabled()
-    expect(rows(page)).to_contain_text("claimedby host:7")
+    expect(rows(page)).to_contain_text(re.compile("claimed(for at least .*)?by host:7"))
     assert posts == ["remove-item"]
     page.get_by_label("Take it from its worker").check()
     confirm.click()
@@ -172,6 +173,40 @@ def test_keys_leads_to_the_correction_instead_of_editing_an_item(page: Page, url
     click(page, "Retry the item")
     with queue.take(timeout=60) as job:
         assert job.value == b"right"
+
+
+def test_a_correction_does_not_overwrite_an_edit_that_the_user_has_not_seen(
+    page: Page, url: str, client: Client
+) -> None:
+    queue = Queue(client, "shared")
+    id = add_dead_letter(queue, "wrong").decode()
+    visit(page, url, f"?queue=shared&item={id}")
+    click(page, "Correct the value")
+    page.get_by_role("textbox", name="Corrected value").fill("mine")
+    click(page, "Retry with this value")
+    client.put(f"shared/.queue/dlq/item/{id}", "theirs")
+
+    click(page, "Retry the item")
+    expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("somebody has edited the item")
+    assert values(queue, "dead") == [b"theirs"]
+
+    page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
+    expect(page.get_by_text("Somebody has edited the item since you began")).to_be_visible()
+    click(page, "Retry with this value")
+    expect(page.get_by_role("dialog").locator("del")).to_contain_text("theirs")
+    click(page, "Retry the item")
+    assert queue.get(timeout=60).value == b"mine"
+
+
+def test_remove_all_says_that_it_has_left_a_claimed_letter(page: Page, url: str, client: Client) -> None:
+    queue = Queue(client, "held")
+    add_dead_letter(queue, "a")
+    with queue.dead_letters.take(owner="replay", ttl=600):
+        visit(page, url, "?queue=held&state=dead")
+        expect(rows(page)).to_contain_text("claimed by replay")
+        click(page, "Remove all")
+        click(page, "Remove 1 dead letter")
+        expect(page.get_by_text("Removed 0 dead letters. The others are claimed or were gone.")).to_be_visible()
 
 
 def test_a_correction_outlasts_its_item(page: Page, url: str, client: Client) -> None:

@@ -63,7 +63,7 @@ from raftkv.recipes.coordination.queue_worker import QueueWorker, check_has_run,
 from raftkv.recipes.support.background import call_in_own_task
 from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.failures import TroubleLog
-from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.names import Named, check_count, quoted, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.timed_wait import TimedWait
@@ -176,7 +176,7 @@ class Queue(Named):
 
     @property
     def _repairs(self) -> Repairs:
-        return Repairs(self._client, self._part.live, f"queue {self._name!r}")
+        return Repairs(self._client, self._part.live, f"queue {quoted(to_bytes(self._name, 'name'))}")
 
     @property
     def dead_letters(self) -> Self:
@@ -378,20 +378,24 @@ class Queue(Named):
         stored, _ = await queue_listing.read_item(self._client, self._part.live, to_bytes(id, "id"))
         return None if stored is None else (await queue_listing.describe(self._client, [stored], self._item))[0]
 
-    async def retry(self, id: Text, *, value: Any = DEFAULT, force: bool = False) -> bytes:
+    async def retry(
+        self, id: Text, *, value: Any = DEFAULT, if_data: bytes | None = None, force: bool = False
+    ) -> bytes:
         """Move a dead letter or any other item to the end of the queue, in one transaction. Return its new id.
 
-        The item keeps its priority, and its deliveries are counted anew.
+        The item keeps its priority, and its deliveries are counted anew. A delay ends.
 
         Args:
             value: replaces the item's value.
+            if_data: retry the item only if its stored bytes are still these.
             force: also retry an item that is claimed. Its consumer loses the claim.
 
         Raises:
-            ConditionFailed: the item does not exist (code NO_SUCH_ITEM), or is claimed (code ITEM_CLAIMED).
+            ConditionFailed: the item does not exist (code NO_SUCH_ITEM), is claimed (code ITEM_CLAIMED), or does not
+                match `if_data` (code ITEM_CHANGED).
         """
         data = None if value is DEFAULT else self._encode(value)
-        return await self._repairs.retry(to_bytes(id, "id"), data, force=force)
+        return await self._repairs.retry(to_bytes(id, "id"), data, if_data=if_data, force=force)
 
     async def remove(self, id: Text, *, force: bool = False) -> None:
         """Remove a dead letter or any other item. `force` and the errors are those of `retry`."""

@@ -48,10 +48,14 @@ class Repairs:
         self._dead = live.dead
         self._title = title
 
-    async def retry(self, id: bytes, data: bytes | None = None, *, force: bool = False) -> bytes:
+    async def retry(
+        self, id: bytes, data: bytes | None = None, *, if_data: bytes | None = None, force: bool = False
+    ) -> bytes:
         """Move an item to the end of the queue, with `data` as its value if that is given. Return its new id."""
         for conflicts in count():
             stored, revision = await self._read(id, force)
+            if if_data is not None and stored.item.value != if_data:
+                raise ConditionFailed(f"item {quoted(id)} of {self._title} has another value", code="ITEM_CHANGED")
             moved = self._id_at_end(id, revision)
             put = Put(self._live.items + moved, stored.item.value if data is None else data)
             if await self._requeue(_is_unchanged(stored), (*_deletions(stored.part, id), put)):

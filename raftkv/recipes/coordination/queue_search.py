@@ -29,6 +29,10 @@ class FoundQueue(NamedTuple):
         """Return the queue's recipe."""
         return (Queue if self.kind == "queue" else PriorityQueue)(client, self.name)
 
+    def live_part(self) -> Part:
+        """Return the key prefixes of the queue's live items."""
+        return Part(recipe_key_prefix(self.name, self.kind), LIVE)
+
 
 async def find_queues(client: AsyncClient, prefix: bytes = b"") -> list[FoundQueue]:
     """Return the queues whose names begin with `prefix`, sorted by name.

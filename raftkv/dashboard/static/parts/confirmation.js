@@ -3,7 +3,7 @@ import { useAction } from "../lib/api.js";
 import { html, useLayoutEffect, useRef } from "../lib/ui.js";
 import { Button, Problem } from "./shell.js";
 
-/** `act` returns the server's answer. */
+/** `act` returns the server's answer, which `onDone` gets unless it is a conflict. */
 export function Confirmation({
   title,
   button,
@@ -18,13 +18,13 @@ export function Confirmation({
   const dialog = useRef();
   useLayoutEffect(() => dialog.current.showModal(), []);
   const { run, isBusy, error } = useAction(async () => {
-    const { conflict } = await act();
-    if (conflict) {
+    const answer = await act();
+    if (answer.conflict) {
       dialog.current?.querySelector("button").focus(); // on Cancel, so that a second Enter deletes nothing
-      return onConflict(conflict);
+      return onConflict(answer.conflict);
     }
     dialog.current?.close();
-    onDone?.();
+    onDone?.(answer);
   });
   const confirmOnEnter = (event) =>
     event.key === "Enter" && event.target.matches("input") && enabled && !isBusy && run();

@@ -1,7 +1,7 @@
 // Work queues: their counts and troubles, the items of one queue, or one item.
 import { keyText, toHex } from "../lib/bytes.js";
-import { number } from "../lib/format.js";
-import { html, useMemo, useState } from "../lib/ui.js";
+import { clock, number } from "../lib/format.js";
+import { html, useEffect, useMemo, useState } from "../lib/ui.js";
 import { AddressField } from "../parts/address_field.js";
 import { usePagedStream } from "../parts/pager.js";
 import { KindPill, STATES, Troubles } from "../parts/queues/facts.js";
@@ -50,7 +50,7 @@ function Nothing({ page: { readable, count, troubled, pager }, prefix }) {
 function Overview({ prefix, detail }) {
   const [attention, setAttention] = useState(0);
   const page = usePagedStream("queues", { prefix: toHex(prefix), attention });
-  const { queues, count, troubled, error, pager } = page;
+  const { queues, count, troubled, error, pager, at } = page;
   const options = [
     [0, `All ${number(count)}`],
     [1, `${number(troubled)} in need of attention`],
@@ -66,7 +66,7 @@ function Overview({ prefix, detail }) {
     ${!queues && !error && html`<${Empty} title="Looking for queues">Among many keys, a prefix makes this quicker.<//>`}
     ${
       queues &&
-      html`<${Card} title="Queues" kind="queue-list">
+      html`<${Card} title="Queues" kind="queue-list" aside=${`counted at ${clock(at)}`}>
         <${SteadyTable} rows=${queues} listId=${page.path} ...${{ columns, draw }}
           ><${Nothing} ...${{ page, prefix }}
         /><//>
@@ -79,6 +79,9 @@ function Overview({ prefix, detail }) {
 function Browser({ argument, mayWrite }) {
   const place = readPlace(argument);
   const [showsValues, onShowValues] = useState(false);
+  const [outcome, onOutcome] = useState("");
+  useEffect(() => onOutcome(""), [place.queue, place.kind]);
+  const callbacks = { onShowValues, onOutcome };
   const detail = mayWrite
     ? "Each item goes to one worker. Times are in your time zone."
     : "Times are in your time zone. To retry or remove items, run raftkv dashboard --allow-writes on this machine.";
@@ -89,7 +92,8 @@ function Browser({ argument, mayWrite }) {
       ${
         place.queue
           ? html`<${Heading} title="Queues" detail=${detail} />
-              <${place.item ? Item : Items} key=${key} ...${{ place, mayWrite, showsValues, onShowValues }} />`
+              <p role="status" class="outcome-note">${!place.item && outcome}</p>
+              <${place.item ? Item : Items} key=${key} ...${{ place, mayWrite, showsValues, ...callbacks }} />`
           : html`<${Overview} prefix=${place.prefix} detail=${detail} />`
       }
     </div>

@@ -92,6 +92,18 @@ async def test_a_retry_moves_the_item_to_the_end_of_its_priority_in_one_revision
     assert await queue.info(id) is None
 
 
+async def test_a_retry_can_require_the_value_that_it_corrects(make):
+    queue = Queue(make(), "mails")
+    [id] = await kill(queue, "theirs")
+
+    with pytest.raises(raftkv.ConditionFailed) as raised:
+        await queue.retry(id, value="mine", if_data=b"older")
+    assert raised.value.code == "ITEM_CHANGED"
+
+    await queue.retry(id, value="mine", if_data=b"theirs")
+    assert texts(await queue.items()) == ["mine"]
+
+
 async def test_a_retry_ends_a_delay_and_wakes_a_consumer(make):
     queue = Queue(make(), "mails")
     id = await queue.put("ada", delay=1000)

@@ -13,7 +13,12 @@ export const STATES = [
 
 /** The reasons why a queue needs attention. `queue_health.py` finds them. */
 export function Troubles({ queue: { troubles, counts } }) {
-  const words = { dead: plural(counts?.dead, "dead letter"), failing: "failing items", unserved: "nobody takes items" };
+  const words = {
+    dead: plural(counts?.dead, "dead letter"),
+    failing: "failing items",
+    stuck: "claimed for over a minute",
+    unserved: "nobody takes items",
+  };
   return troubles.map((trouble) => html`<span class="pill down">${words[trouble]}</span>`);
 }
 
@@ -21,9 +26,11 @@ export const KindPill = ({ kind }) => kind === "priority-queue" && html`<span cl
 
 export const StatePill = ({ item }) => html`<span class="pill ${item.state}">${item.state}</span>`;
 
-/** Says who has claimed the item, or how much of its delay is left. */
-export function stateDetail({ state, owner, delay }) {
-  if (state === "claimed") return owner ? html`by <span class="data">${owner}</span>` : "by an unnamed worker";
+/** Says who has claimed the item and for how long, or how much of its delay is left. */
+export function stateDetail({ state, owner, delay, claimedFor }) {
+  const age = claimedFor >= 1 && `for at least ${duration(claimedFor)} `;
+  if (owner) return html`${age}${state === "dead" && "claimed "}by <span class="data">${owner}</span>`;
+  if (state === "claimed") return html`${age}by an unnamed worker`;
   return state === "delayed" && delay != null && `for ${duration(delay)} more`;
 }
 

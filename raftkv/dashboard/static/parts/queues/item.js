@@ -11,6 +11,9 @@ import { ItemDialog } from "./dialogs.js";
 import { Breadcrumbs, deliveriesOf, stateDetail, StatePill } from "./facts.js";
 import { fieldsOf, linkTo } from "./place.js";
 
+const EDITED_MEANWHILE =
+  "Somebody has edited the item since you began. The confirmation shows what your value would change now.";
+
 function Failure({ failure: { error, time, worker, deliveries } }) {
   const facts = {
     Time: time != null && dayAndClock(time),
@@ -41,23 +44,31 @@ function Correction({ draft, change, mayRetry, onRetry, onCancel }) {
   `;
 }
 
-export function Item({ place, mayWrite }) {
+export function Item({ place, mayWrite, onOutcome }) {
   // `item` is null if the item does not exist. The value can be large, so it is not part of the stream's updates.
   const { item, denied, error } = useStream(`queue-item?${new URLSearchParams(fieldsOf(place))}`);
-  const stored = useFetched(item ? "queue-value" : null, fieldsOf(place));
+  const stored = useFetched(item ? "queue-value" : null, fieldsOf(place), { now: item?.digest });
   const bytes = useMemo(() => (stored.value == null ? undefined : atob(stored.value)), [stored]);
   const draftId = linkTo({ ...place, prefix: "", state: "" });
   const [draft, setDraft] = useState(drafts.get(draftId));
   const change = (fields) => setDraft(drafts.set(draftId, { ...draft, ...fields }).get(draftId));
+  const beginCorrection = () => setDraft({ ...valueText(bytes), digest: stored.digest });
   const endCorrection = () => (drafts.delete(draftId), setDraft());
   const [question, setQuestion] = useState(null);
   const ask = (action, correction) => setQuestion({ action, item, correction });
-  const onDone = () => (endCorrection(), location.replace(linkTo({ ...place, item: undefined })));
+  const onDone = (outcome) => {
+    endCorrection();
+    onOutcome(outcome);
+    location.replace(linkTo({ ...place, item: undefined }));
+  };
   const isLoaded = Boolean(item) && bytes !== undefined;
   const value = () => {
     if (draft) {
-      const onRetry = () => ask("retry", { before: bytes, after: valueBytes(draft) });
-      return html`<${Correction} mayRetry=${isLoaded} onCancel=${endCorrection} ...${{ draft, change, onRetry }} />`;
+      const onRetry = () => ask("retry", { before: bytes, after: valueBytes(draft), digest: stored.digest });
+      return html`
+        <${Problem} text=${isLoaded && draft.digest !== stored.digest && EDITED_MEANWHILE} />
+        <${Correction} mayRetry=${isLoaded} onCancel=${endCorrection} ...${{ draft, change, onRetry }} />
+      `;
     }
     return html`
       ${isLoaded ? html`<${Value} bytes=${bytes} />` : !stored.error && html`<p class="muted">Loading…</p>`}
@@ -65,7 +76,7 @@ export function Item({ place, mayWrite }) {
         mayWrite &&
         html`<div class="row">
           <button onClick=${() => ask("retry")}>Retry</button>
-          <${Button} enabled=${isLoaded} onClick=${() => setDraft(valueText(bytes))}>Correct the value<//>
+          <${Button} enabled=${isLoaded} onClick=${beginCorrection}>Correct the value<//>
           <button class="risky" onClick=${() => ask("remove")}>Remove</button>
         </div>`
       }

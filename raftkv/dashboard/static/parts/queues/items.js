@@ -64,7 +64,7 @@ function ItemRow({ place, item, showsValues, ask }) {
   `;
 }
 
-export function Items({ place, mayWrite, showsValues, onShowValues }) {
+export function Items({ place, mayWrite, showsValues, onShowValues, onOutcome }) {
   const page = usePagedStream("queue", { ...fieldsOf(place), state: place.state, values: Number(showsValues) });
   const { queue, error, pager } = page;
   const counts = queue?.counts;
@@ -73,7 +73,8 @@ export function Items({ place, mayWrite, showsValues, onShowValues }) {
   // The open dialog, with the item or the counts as they were at the click.
   const [question, setQuestion] = useState(null);
   const [actionCount, setActionCount] = useState(0);
-  const callbacks = { onClose: () => setQuestion(null), onDone: () => setActionCount(actionCount + 1) };
+  const onDone = (outcome) => (setActionCount(actionCount + 1), onOutcome(outcome));
+  const callbacks = { onClose: () => setQuestion(null), onDone };
   const ask = (action, item) => setQuestion({ action, item, place: { ...place, item: fromHex(item.id) } });
   const askForAll = (action, label) =>
     html`<${Button} enabled=${counts?.dead > 0} onClick=${() => setQuestion({ action, counts, place })}>${label}<//>`;
