@@ -99,7 +99,7 @@ MUTANTS = (
     (mutants.consumers_behind_a_dead_one_report_an_empty_queue, queues.Consumers, 2, "was free in time"),
     (mutants.a_put_forgets_its_guards, None, 30, "by the former holder"),
     (mutants.blocks_guard_nothing, None, 6, "safety"),
-    (mutants.a_lost_block_stops_guarding_its_tasks, None, 1, "has written after its block lost the lock"),
+    (mutants.a_lost_block_stops_guarding_its_tasks, None, 6, "has written after its block lost the lock"),
     (mutants.a_released_block_still_guards_its_tasks, None, 0, "has never lost its lock"),
     (mutants.nested_keys_contend, locks.Nested, 5, "names a nested holder"),
     (mutants.a_semaphore_has_one_permit_too_many, locks.Permits, 0, "all held"),
@@ -113,7 +113,7 @@ MUTANTS = (
     (mutants.an_orderly_exit_is_logged_as_a_loss, tasks.Leader, 851, "logged the error"),
     (mutants.the_release_of_a_saga_outlives_its_client, sagas.Orders, 14, "still has the tasks"),
     (mutants.close_revokes_no_lease, None, 0, "no leftovers"),
-    (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 1, "never retrieved"),
+    (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 0, "never retrieved"),
 )
 
 
