@@ -34,6 +34,10 @@ This bounds work that never checks whether it should stop. It is below the 30 s 
 """
 POLL_S: Final = 0.05
 REPORT_WAIT_S: Final = 1.0
+UNFINISHED_WORK: Final = (
+    "raftkv: work has not ended %g s after SIGTERM, so the process exits, and its locks stay until their TTL"
+)
+RUNNING_PROGRAM: Final = "raftkv: the program has not exited %g s after SIGTERM stopped its workers, so it is ended"
 
 
 def _is_main_thread() -> bool:
@@ -77,6 +81,8 @@ class _Watch:
         self.work: set[object] = set()
         # The part of `work` that the process waits for even after the grace period.
         self.finite_work: set[object] = set()
+        # Whether finite work has returned to its program after SIGTERM, so that the program may exit by itself.
+        self.awaits_exit = False
         # The stop function of each piece of work that has not been asked to stop yet.
         self.stops: dict[object, Callable[[], object]] = {}
 
@@ -145,9 +151,10 @@ class _Watch:
     def die_if_due(self) -> None:
         if self.deadline is None or self.finite_work:
             return
-        if not self.work or real_time.monotonic() >= self.deadline:
-            if self.work:
-                _report_unfinished_work()
+        if not (self.work or self.awaits_exit):
+            _die()
+        if real_time.monotonic() >= self.deadline:
+            _report(UNFINISHED_WORK if self.work else RUNNING_PROGRAM)
             _die()
 
     def _watch(self, pid: int) -> None:
@@ -203,8 +210,7 @@ def _handle(*_: object) -> None:
     _watch.stop_work()
 
 
-def _report_unfinished_work() -> None:
-    text = "raftkv: work has not ended %g s after SIGTERM, so the process exits, and its locks stay until their TTL"
+def _report(text: str) -> None:
     # Log in another thread, because a blocked log handler must not keep the process alive.
     reporter = threading.Thread(target=LOG.error, args=(text, GRACE_S), daemon=True)
     with contextlib.suppress(RuntimeError):
@@ -249,6 +255,8 @@ def stopping_with(stop: Callable[[], object], *, is_finite: bool = False) -> Ite
     program continues meanwhile. `stop` may be called in any thread, and must not block.
     """
     key = object()
+    # Work that begins after the signal must not move the deadline, or a loop that restarts it would run for ever.
+    is_finite = is_finite and not received()
     try:
         _watch.work.add(key)
         if is_finite:
@@ -266,10 +274,10 @@ def stopping_with(stop: Callable[[], object], *, is_finite: bool = False) -> Ite
     finally:
         _watch.stops.pop(key, None)
         if is_finite and received():
-            # The work stays registered, so that the program can flush the results of work that counts as done.
+            # The program must be able to flush the results of work that counts as done.
             _watch.deadline = real_time.monotonic() + GRACE_S
-        else:
-            _watch.work.discard(key)
+            _watch.awaits_exit = True
+        _watch.work.discard(key)
         _watch.finite_work.discard(key)
         _watch.die_if_due()
         uninstall(key)

@@ -71,6 +71,7 @@ def test_a_poison_item_is_found_corrected_and_retried(page: Page, url: str, clie
     fail_next(queue, KeyError("first"))
     fail_next(queue, ValueError("no address: <script>ada\u202e"), "<b>host:7")
     click(page, "1 in need of attention")
+    expect(page.get_by_text("Counted at")).to_be_visible()
     expect(rows(page)).to_have_text([f"{name}00011 dead letter"])
     page.get_by_role("link", name=name).click()
 

@@ -253,8 +253,9 @@ def job_of_key(key: bytes) -> tuple[bytes, Kind] | None:
 def error_text(error: BaseException) -> str:
     """Return the error as `Type: message`, shortened if it is long. A `JobFailed` gives only its message."""
     try:
-        # A group's own message only counts its errors.
-        message = "; ".join(map(error_text, error.exceptions)) if isinstance(error, BaseExceptionGroup) else str(error)
+        message = str(error)
+        if isinstance(error, BaseExceptionGroup):
+            message = f"{error.message}: {'; '.join(map(error_text, error.exceptions))}"
     except Exception:  # noqa: BLE001 - the user's `__str__`
         message = ""
     parts = [message] if isinstance(error, JobFailed) and message else [type(error).__name__, message]

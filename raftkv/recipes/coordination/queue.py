@@ -378,9 +378,7 @@ class Queue(Named):
         stored, _ = await queue_listing.read_item(self._client, self._part.live, to_bytes(id, "id"))
         return None if stored is None else (await queue_listing.describe(self._client, [stored], self._item))[0]
 
-    async def retry(
-        self, id: Text, *, value: Any = DEFAULT, if_data: bytes | None = None, force: bool = False
-    ) -> bytes:
+    async def retry(self, id: Text, *, value: Any = DEFAULT, if_data: Text | None = None, force: bool = False) -> bytes:
         """Move a dead letter or any other item to the end of the queue, in one transaction. Return its new id.
 
         The item keeps its priority, and its deliveries are counted anew. A delay ends.

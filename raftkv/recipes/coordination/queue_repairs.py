@@ -24,9 +24,10 @@ from raftkv.client import (
     KeyValue,
     Op,
     Put,
+    Text,
     TxnResult,
 )
-from raftkv.client.for_recipes import shared_by
+from raftkv.client.for_recipes import shared_by, to_bytes
 from raftkv.common.prefixes import prefix_end
 from raftkv.recipes.coordination.queue_keys import Part, RisingSuffixes, new_id
 from raftkv.recipes.coordination.queue_listing import Stored, read_item
@@ -49,12 +50,12 @@ class Repairs:
         self._title = title
 
     async def retry(
-        self, id: bytes, data: bytes | None = None, *, if_data: bytes | None = None, force: bool = False
+        self, id: bytes, data: bytes | None = None, *, if_data: Text | None = None, force: bool = False
     ) -> bytes:
         """Move an item to the end of the queue, with `data` as its value if that is given. Return its new id."""
         for conflicts in count():
             stored, revision = await self._read(id, force)
-            if if_data is not None and stored.item.value != if_data:
+            if if_data is not None and stored.item.value != to_bytes(if_data, "if_data"):
                 raise ConditionFailed(f"item {quoted(id)} of {self._title} has another value", code="ITEM_CHANGED")
             moved = self._id_at_end(id, revision)
             put = Put(self._live.items + moved, stored.item.value if data is None else data)

@@ -106,7 +106,8 @@ def test_after_sigterm_idle_workers_leave_their_places_in_line(client, name, sta
         assert len(client.range(name, prefix=True)) == count
 
 
-def test_a_program_that_goes_on_after_sigterm_is_still_ended(raftkv_cluster, client, name):
+@pytest.mark.parametrize("sequel", ["time.sleep(600)", "while True: Queue(client, 'again').work(print)"])
+def test_a_program_that_goes_on_after_sigterm_is_still_ended(raftkv_cluster, client, name, sequel):
     Queue(client, name).put("")
     program = f"""if True:
         import signal, time, raftkv
@@ -116,12 +117,13 @@ def test_a_program_that_goes_on_after_sigterm_is_still_ended(raftkv_cluster, cli
         sigterm.GRACE_S = 0.5
         client = raftkv.Client({",".join(raftkv_cluster.endpoints)!r}, timeout=60)
         Queue(client, {name!r}).work(lambda _: signal.raise_signal(signal.SIGTERM))
-        time.sleep(600)
+        {sequel}
         """
 
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=TIMEOUT_S, check=False)
 
     assert ended.returncode == -signal.SIGTERM
+    assert b"so it is ended" in ended.stderr or b"so the process exits" in ended.stderr
     assert Queue(client, name).size() == 0
 
 

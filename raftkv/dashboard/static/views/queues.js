@@ -66,11 +66,12 @@ function Overview({ prefix, detail }) {
     ${!queues && !error && html`<${Empty} title="Looking for queues">Among many keys, a prefix makes this quicker.<//>`}
     ${
       queues &&
-      html`<${Card} title="Queues" kind="queue-list" aside=${`counted at ${clock(at)}`}>
+      html`<${Card} title="Queues" kind="queue-list">
         <${SteadyTable} rows=${queues} listId=${page.path} ...${{ columns, draw }}
           ><${Nothing} ...${{ page, prefix }}
         /><//>
         ${pager}
+        <p class="muted small">Counted at ${clock(at)}.</p>
       <//>`
     }
   `;

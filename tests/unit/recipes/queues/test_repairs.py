@@ -100,7 +100,7 @@ async def test_a_retry_can_require_the_value_that_it_corrects(make):
         await queue.retry(id, value="mine", if_data=b"older")
     assert raised.value.code == "ITEM_CHANGED"
 
-    await queue.retry(id, value="mine", if_data=b"theirs")
+    await queue.retry(id, value="mine", if_data="theirs")
     assert texts(await queue.items()) == ["mine"]
 
 

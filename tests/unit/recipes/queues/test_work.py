@@ -114,7 +114,7 @@ async def test_a_refusal_in_a_task_group_counts_and_is_recorded(make):
     await work_for(1, queue, send)
 
     [letter] = await queue.items("dead")
-    assert letter.failure.error == "ExceptionGroup: ItemRefused: no such address"
+    assert letter.failure.error == "ExceptionGroup: unhandled errors in a TaskGroup: ItemRefused: no such address"
 
 
 async def test_a_refusal_is_logged_although_its_item_cannot_be_moved(make, caplog):

@@ -75,9 +75,10 @@ export function Items({ place, mayWrite, showsValues, onShowValues, onOutcome })
   const [actionCount, setActionCount] = useState(0);
   const onDone = (outcome) => (setActionCount(actionCount + 1), onOutcome(outcome));
   const callbacks = { onClose: () => setQuestion(null), onDone };
-  const ask = (action, item) => setQuestion({ action, item, place: { ...place, item: fromHex(item.id) } });
+  const open = (asked) => (onOutcome(""), setQuestion(asked));
+  const ask = (action, item) => open({ action, item, place: { ...place, item: fromHex(item.id) } });
   const askForAll = (action, label) =>
-    html`<${Button} enabled=${counts?.dead > 0} onClick=${() => setQuestion({ action, counts, place })}>${label}<//>`;
+    html`<${Button} enabled=${counts?.dead > 0} onClick=${() => open({ action, counts, place })}>${label}<//>`;
   const options = [
     ["", `In the queue ${number(counts && counts.waiting + counts.claimed + counts.delayed)}`],
     ...STATES.map(([state, title]) => [state, `${title} ${number(counts?.[state])}`]),
