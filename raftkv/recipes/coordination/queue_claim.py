@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -465,7 +464,7 @@ class Claim(RecipeLock):
 def _check_ops(ops: tuple[object, ...]) -> None:
     for op in ops:
         if not isinstance(op, Op):
-            hint = "write `await queue.put_op(...)`" if inspect.isawaitable(op) else "to add an item, use `put_op`"
+            hint = "to add an item, pass the result of `put_op`"
             raise TypeError(f"done() takes Put, Delete or Branches, not {type(op).__name__}; {hint}")
 
 

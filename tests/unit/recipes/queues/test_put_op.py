@@ -107,7 +107,7 @@ async def test_done_says_what_to_write_instead_of_a_wrong_operation(make):
     queue = Queue(make(), "mails")
     id = await queue.put("ada")
     async with queue.take() as job:
-        with pytest.raises(TypeError, match="to add an item, use `put_op`"):
+        with pytest.raises(TypeError, match="not bytes; to add an item, pass the result of `put_op`"):
             await job.done(id)
-        with contextlib.closing(queue.put_op("")) as unawaited, pytest.raises(TypeError, match=r"`await queue\.put_op"):
+        with contextlib.closing(queue.put_op("")) as unawaited, pytest.raises(TypeError, match="not coroutine"):
             await job.done(unawaited)
