@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Literal, get_args
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
 # The states of an item, in the order in which they need an operator's attention.
 State = Literal["dead", "claimed", "delayed", "waiting"]
 STATES: tuple[State, ...] = get_args(State)
-READS_AT_ONCE = 16
 # The most items that one call of `Queue.items` returns.
 PAGE_ITEMS = 1000
 SHOWN_ITEMS = 10
@@ -98,16 +96,13 @@ def list_(settings: Settings, prefix: str) -> None:
     or if you have permission to read only some keys.
     """
     from raftkv.client import PermissionDenied
-    from raftkv.recipes.for_cli import find_queues
+    from raftkv.recipes.for_cli import find_queues, in_batches
 
     async def read(client: AsyncClient) -> list[tuple[FoundQueue, QueueCounts]]:
-        slots = asyncio.Semaphore(READS_AT_ONCE)
-
         async def count(found: FoundQueue) -> tuple[FoundQueue, QueueCounts]:
-            async with slots:
-                return found, await found.open(client).counts()
+            return found, await found.open(client).counts()
 
-        return await asyncio.gather(*map(count, await find_queues(client, argument_bytes(prefix))))
+        return await in_batches(count, await find_queues(client, argument_bytes(prefix)))
 
     try:
         listed = with_client(settings, read)

@@ -21,7 +21,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, get_args
 
 from raftkv.client import (
     DEFAULT,
@@ -82,7 +82,7 @@ DEAD_CHECK_INTERVAL_S: Final = 10.0
 DELIVERIES_MAX: Final = 1_000_000
 PAGE_SIZE_MAX: Final = 1000
 PLAIN_PRIORITY: Final = b"0"
-STATES: Final = ("waiting", "claimed", "delayed", "dead")
+STATES: Final = get_args(ItemState.__value__)
 
 
 class Queue(Named):
