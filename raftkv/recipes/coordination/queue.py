@@ -204,8 +204,8 @@ class Queue(Named):
     async def put_op(self, value: Any, *, timeout: TimeoutArg = DEFAULT) -> Branches:
         """Return an operation that adds an item, for a transaction, `job.done` or `attempt.write`.
 
-        This call only reads the item's place in the queue, so the items keep the order of the calls. Commit the
-        operation only once.
+        This call only reads the item's place in the queue, so the items keep the order of the calls, unless those
+        are concurrent. Commit the operation only once.
         """
         return await self._put_op(PLAIN_PRIORITY, self._encode(value), timeout)
 
