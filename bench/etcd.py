@@ -29,11 +29,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from bench.kit.clusters import cpu_s, kinds, leader_first, make_cluster, settle, with_cpu
+from bench.kit.driver import call_all
 from bench.kit.load import alternating, turns_until
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, quotient
@@ -83,11 +83,6 @@ def command_round(kind: str, endpoint: str, seconds: float) -> dict[str, float]:
         assert VALUE in subprocess.check_output([program, "get", f"--endpoints={endpoint}", key(0)])
         durations_ms.append((time.monotonic() - began) * 1000)
     return {"figure": statistics.median(durations_ms)}
-
-
-def call_all(drivers: Sequence[ShapeDriver], method: str, *arguments: object) -> list[Any]:
-    with ThreadPoolExecutor(len(drivers)) as threads:
-        return list(threads.map(lambda driver: driver.call(method, *arguments), drivers))
 
 
 def python_round(drivers: Sequence[ShapeDriver], *arguments: object) -> dict[str, float]:

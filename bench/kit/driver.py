@@ -11,7 +11,8 @@ import contextlib
 import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any
@@ -49,6 +50,12 @@ class Driver(Popen[bytes]):
     def __exit__(self, *details: Any) -> None:
         self.kill()
         super().__exit__(*details)
+
+
+def call_all(drivers: Sequence[Driver], method: str, *arguments: object) -> list[Any]:
+    """Call a method in all processes at the same time."""
+    with ThreadPoolExecutor(len(drivers)) as threads:
+        return list(threads.map(lambda driver: driver.call(method, *arguments), drivers))
 
 
 class Callers:

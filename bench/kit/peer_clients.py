@@ -10,12 +10,15 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from bench.kit.driver import TIMEOUT_S, TTL_S, VALUE_BYTES, Driver, serve
+from bench.kit.peer_recipes import BACKLOG, PERMITS, Hold, QueueCalls, Recipes, Turns, contend, make_step, new_item
 from raftkv import AsyncClient, Client
 from raftkv.bench.callers import Measurement
 from raftkv.bench.keyspace import KEYS_MAX, Keyspace
+from raftkv.recipes.blocking import Counter, Queue, Semaphore
 
 Stack = contextlib.AsyncExitStack
 LOCK = "/lock"
@@ -39,6 +42,7 @@ class Calls(NamedTuple):
     lock: Callable[[str], contextlib.AbstractContextManager[object]] | None = None
     keys: Callable[[], list[str]] | None = None
     status: Callable[[], object] | None = None
+    recipes: Recipes = Recipes()
 
 
 async def called_back(start: Callable[[Callable[[object], None]], object]) -> None:
@@ -50,13 +54,35 @@ async def called_back(start: Callable[[Callable[[object], None]], object]) -> No
         raise RuntimeError(repr(error))
 
 
+def reused(lock: contextlib.AbstractContextManager[object]) -> Hold:
+    """Acquire one object again and again, because a new one would first spend requests on its paths."""
+    return lambda: lock
+
+
 async def raftkv(stack: Stack, endpoints: list[str]) -> Calls:
     client = stack.enter_context(Client(endpoints, timeout=TIMEOUT_S))
+
+    def queue(name: str) -> QueueCalls:
+        items = Queue(client, name)
+
+        def take_and_finish() -> bytes:
+            with items.take() as claim:
+                return claim.item.value
+
+        return QueueCalls(items.put, take_and_finish)
+
     return Calls(
         put=client.put,
         get=lambda key: client.get(key).value,
         lock=lambda name: client.lock(name, TTL_S),
         keys=lambda: [item.key.decode() for item in client.scan("/")],
+        recipes=Recipes(
+            # The threads share one object, as the manual advises.
+            counter=cache(lambda name: Counter(client, name).add),
+            queue=queue,
+            semaphore=lambda name: Semaphore(client, name, PERMITS).permit,
+            mutex=lambda name: partial(client.lock, name),
+        ),
     )
 
 
@@ -75,6 +101,7 @@ async def etcd(stack: Stack, endpoints: list[str]) -> Calls:
         get=lambda key: client.get(key)[0],
         lock=lambda name: client.lock(name, TTL_S),
         keys=lambda: [about.key.decode() for _, about in client.get_prefix("/", keys_only=True)],
+        recipes=Recipes(mutex=lambda name: partial(client.lock, name, TTL_S)),
     )
 
 
@@ -95,6 +122,21 @@ async def zookeeper(stack: Stack, endpoints: list[str]) -> Calls:
     client.start(TIMEOUT_S)
     stack.callback(client.close)
     stack.callback(client.stop)
+
+    def counter(name: str) -> Callable[[], int]:
+        shared = client.Counter(name)
+        return lambda: (shared + 1).post_value
+
+    def queue(name: str) -> QueueCalls:
+        items = client.LockingQueue(name)
+
+        def take_and_finish() -> bytes:
+            item = items.get()
+            assert items.consume()
+            return item
+
+        return QueueCalls(items.put, take_and_finish)
+
     return Calls(
         async_put=lambda key, value: called_back(
             lambda done: client.create_async(key, value).rawlink(lambda result: done(result.exception))
@@ -103,6 +145,12 @@ async def zookeeper(stack: Stack, endpoints: list[str]) -> Calls:
         get=lambda key: client.get(key)[0],
         lock=client.Lock,
         keys=lambda: [f"/{name}" for name in client.get_children("/")],
+        recipes=Recipes(
+            counter=counter,
+            queue=queue,
+            semaphore=lambda name: reused(client.Semaphore(name, max_leases=PERMITS)),
+            mutex=lambda name: reused(client.Lock(name)),
+        ),
     )
 
 
@@ -119,17 +167,20 @@ async def valkey(stack: Stack, endpoints: list[str]) -> Calls:
         async_lock=lambda name: async_client.lock(name, TTL_S),
         lock=lambda name: client.lock(name, TTL_S),
         keys=lambda: [key.decode() for key in client.keys("*")],
+        recipes=Recipes(
+            counter=lambda name: partial(client.incr, name), mutex=lambda name: partial(client.lock, name, TTL_S)
+        ),
     )
 
 
 async def pysyncobj(stack: Stack, endpoints: list[str], files: str, batches: bool) -> Calls:
     """PySyncObj is a library, so this process becomes the node at the first endpoint."""
     from pysyncobj import SyncObj, SyncObjConf
-    from pysyncobj.batteries import ReplDict, ReplLockManager
+    from pysyncobj.batteries import ReplCounter, ReplDict, ReplLockManager
 
-    data, locks = ReplDict(), ReplLockManager(TTL_S)
+    data, locks, counter = ReplDict(), ReplLockManager(TTL_S), ReplCounter()
     settings = SyncObjConf(journalFile=f"{files}.journal", fullDumpFile=f"{files}.dump", appendEntriesUseBatch=batches)
-    node = SyncObj(endpoints[0], endpoints[1:], settings, consumers=[data, locks])
+    node = SyncObj(endpoints[0], endpoints[1:], settings, consumers=[data, locks, counter])
 
     @contextlib.contextmanager
     def lock(name: str) -> Any:
@@ -154,6 +205,8 @@ async def pysyncobj(stack: Stack, endpoints: list[str], files: str, batches: boo
         lock=lock,
         keys=lambda: list(data.keys()),
         status=status,
+        # Its lock cannot wait, and its queue has no claims.
+        recipes=Recipes(counter=lambda _: partial(counter.inc, sync=True, timeout=TIMEOUT_S)),
     )
 
 
@@ -188,6 +241,21 @@ class Caller:
         with ThreadPoolExecutor(callers) as self._threads:
             calls = await self._surely(operation, callers, seconds)
         return self._result(calls.per_second, calls.failed)
+
+    async def has_recipe(self, recipe: str) -> bool:
+        return getattr(self._calls.recipes, recipe) is not None
+
+    async def fill_queue(self, name: str) -> None:
+        queue = self._calls.recipes.queue(name)
+        for _ in range(BACKLOG):
+            queue.put(new_item())
+
+    async def prepare(self, recipe: str, name: str, threads: int, hold_s: float) -> None:
+        """Make the steps that `contend` repeats. A lock or a permit is held for `hold_s`."""
+        self._steps = [make_step(self._calls.recipes, recipe, name, hold_s) for _ in range(threads)]
+
+    async def contend(self, seconds: float) -> list[Turns]:
+        return contend(self._steps, seconds)
 
     async def gap(self, leader_pid: int) -> dict[str, Any]:
         """Kill the leader while one caller writes. The figure is the longest time in ms between acknowledgements."""

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from bench.kit.clusters import make_cluster
-from bench.kit.driver import TIMEOUT_S
+from bench.kit.driver import TIMEOUT_S, call_all
 from bench.kit.options import Options
 from bench.kit.peer_clients import PeerDriver
 from raftkv.local.ports import reserve_free
@@ -33,6 +33,7 @@ class System:
     files: tuple[Path, ...] = ()
     client = async_client = ""  # keys of `CLIENTS`
     warm_up_s = 0.5  # before each row
+    serves_other_processes = True
 
     def __init__(self, options: Options, stack: contextlib.AsyncExitStack) -> None:
         self.options, self.stack = options, stack
@@ -74,8 +75,12 @@ class System:
         client = self.async_client if is_async else self.client
         if client not in self._drivers:
             self._drivers[client] = self.stack.enter_context(PeerDriver())
-        self._drivers[client].call("connect", client, [self.endpoints[node] for node in nodes])
+        self.connect([self._drivers[client]], nodes, client)
         return self._drivers[client]
+
+    def connect(self, drivers: list[PeerDriver], nodes: list[int], client: str = "") -> None:
+        """Replace the client of each process with a new one for this system, by default the blocking one."""
+        call_all(drivers, "connect", client or self.client, [self.endpoints[node] for node in nodes])
 
     def _addresses(self, count: int) -> list[str]:
         reserved = reserve_free(count)
@@ -155,6 +160,7 @@ class PySyncObj(System):
     """Its nodes are also its callers."""
 
     modules = ("pysyncobj",)
+    serves_other_processes = False
     batches = True
 
     async def start(self) -> None:

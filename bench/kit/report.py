@@ -96,7 +96,7 @@ class Report:
         print(f"goal {'reached' if reached else 'MISSED'}: {text}", flush=True)
 
     def finish(self) -> int:
-        """Write the JSON. Returns the exit code: 1 if an acknowledged write was lost. Missed goals do not matter."""
+        """Write the JSON. Returns the exit code: 1 after a lost write or a wrong result. Missed goals do not matter."""
         self.content["took_s"] = round(time.monotonic() - self._started, 1)
         lost = find(self.content, "lost")
         if self._json is not None:
@@ -104,8 +104,10 @@ class Report:
             content = json.loads(json.dumps(self.content, default=str), parse_constant=lambda _: None)  # without NaN
             self._json.write_text(json.dumps(content, indent=2) + "\n")
             print(f"written to {self._json}")
+        if wrong := sum(find(self.content, "wrong")):
+            print(f"WRONG results: {wrong}")
         print(f"took {self.content['took_s']} s; acknowledged writes lost: {sum(lost)}")
-        return 1 if sum(lost) else 0
+        return 1 if sum(lost) or wrong else 0
 
 
 def find(content: object, key: str) -> list[int]:

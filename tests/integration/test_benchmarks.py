@@ -142,9 +142,33 @@ def test_peers_measures_every_system(tmp_path: Path) -> None:
     for row in ("puts", "locks", "put", "read", "lock", "gap"):
         measured = {name for name, figures in results[row].items() if figures["median"] > 0}
         assert measured == (replicated if row == "gap" else {*replicated, "Valkey"}), row
+    # A system has a figure for a shared recipe only if its client has the recipe. PySyncObj serves no other processes.
+    with_all_recipes = {"raftkv", "ZooKeeper"}
+    for row, others in {
+        "counter-threads": {"Valkey", "PySyncObj", "PySyncObj, unbatched"},
+        "counter-processes": {"Valkey"},
+        "queue-threads": set(),
+        "queue-processes": set(),
+        "semaphore-threads": set(),
+        "semaphore-processes": set(),
+        "mutex-threads": {"etcd", "Valkey"},
+        "mutex-processes": {"etcd", "Valkey"},
+    }.items():
+        assert set(results[row]) == with_all_recipes | others, row
+        assert all(each["median"] > 0 and each["checked"] > 0 == each["wrong"] for each in results[row].values()), row
     # Every system has acknowledged some writes and has lost none.
     checked = {name for name, keys in results["read_back"].items() if keys["acknowledged"] > 0 == keys["lost"]}
     assert checked == {*replicated, "Valkey"}
+
+
+def test_peers_measures_only_the_chosen_rows() -> None:
+    result = bench("peers", "--quick", "--only=raftkv", "--rows", "queue-processes", "counter-threads")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.findall(r"^\| .*", result.stdout, re.MULTILINE) == [
+        "| work | raftkv |",
+        "| one counter, 5 threads | 1.00 |",
+        "| one queue: take, finish and put, 5 processes | 1.00 |",
+    ]
 
 
 def test_peers_names_what_it_leaves_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
