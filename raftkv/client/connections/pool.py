@@ -210,7 +210,8 @@ class Pool:
         """Return `make(self)`, which is computed only once and then shared by the client and its clones."""
         found: T | None = self._shared.get(make)
         if found is None:
-            found = self._shared[make] = make(self)
+            # If two threads get here at once, both must receive the same object.
+            found = self._shared.setdefault(make, make(self))
         return found
 
     def __reduce__(self) -> NoReturn:
