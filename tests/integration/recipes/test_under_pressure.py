@@ -5,12 +5,14 @@
 
 import asyncio
 import contextlib
+import itertools
 import shutil
 import subprocess
 import sys
 import threading
 import time
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -41,6 +43,7 @@ from raftkv.recipes import (
     once,
 )
 from raftkv.recipes.coordination import leader_task
+from raftkv.recipes.resilience import bucket_store
 from tests.support.nodes import Nodes
 from tests.support.waiting import eventually
 
@@ -218,13 +221,16 @@ async def test_a_saga_that_an_operator_finishes_expires_like_the_others(client):
     assert 1000 <= (await client.lease_info((await client.get("s/.saga/states/1")).lease)).granted_s <= 1101
 
 
-async def test_a_clock_that_is_ahead_neither_stops_the_refill_nor_repeats_it(client):
+async def test_a_clock_that_is_ahead_neither_stops_the_refill_nor_repeats_it(client, monkeypatch):
     """Processes whose clocks differ by up to an hour share a limit of 10 tokens a second with a burst of 20."""
+    timeouts = itertools.count(30)
 
     async def spend(ahead_s):
         """Ask as a new process would."""
-        limit = RateLimit(client, "api", 10, burst=20, timeout=30)
-        limit._clock_offset_s += ahead_s
+        # With a timeout of its own, the object shares no clock with the earlier ones.
+        with monkeypatch.context() as patch:
+            patch.setattr(bucket_store, "time", SimpleNamespace(time=lambda: time.time() + ahead_s))
+            limit = RateLimit(client, "api", 10, burst=20, timeout=next(timeouts))
         return await limit.allow(10)
 
     began = time.monotonic()

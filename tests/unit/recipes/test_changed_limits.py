@@ -12,7 +12,7 @@ import pytest
 
 from raftkv import ConfigError, LockTimeout
 from raftkv.recipes import Bulkhead, RateLimit, Semaphore
-from raftkv.recipes.resilience.rate_limit import TokenBucket
+from raftkv.recipes.resilience.token_bucket import TokenBucket
 
 KEY = b"api/.rate-limit/bucket"
 

@@ -10,7 +10,7 @@ import random
 
 import pytest
 
-from raftkv.recipes.resilience.rate_limit import TokenBucket
+from raftkv.recipes.resilience.token_bucket import TokenBucket
 
 RATE, BURST = 100, 40
 

@@ -9,8 +9,12 @@ borrows *batches* of tokens.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import copy
 import math
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +26,7 @@ from raftkv.local import LocalCluster
 from raftkv.local.faults.proxy import Conditions, Proxy
 from raftkv.recipes.blocking import limits as blocking
 from raftkv.recipes.coordination.bulkhead import Bulkhead
-from raftkv.recipes.resilience import rate_limit
+from raftkv.recipes.resilience import bucket_store, limit_state
 from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
 from raftkv.recipes.resilience.rate_limit import RateLimit
 from raftkv.recipes.resilience.shared_breaker import share_breaker
@@ -49,6 +53,38 @@ async def test_a_small_limit_is_exact(client: AsyncClient, other: AsyncClient) -
     assert not await limits[0].allow()
     # A new token comes every 86,400 / 20 = 4320 s.
     assert 4000 < limits[0].retry_after() <= 4321
+
+
+async def test_racing_clients_share_a_small_limit_exactly(client: AsyncClient) -> None:
+    """Twelve clients race for 30 tokens, so that winners carry out the tickets of losers."""
+    async with contextlib.AsyncExitStack() as stack:
+        limits = [daily(await stack.enter_async_context(copy.copy(client)), 30) for _ in range(12)]
+        rounds = [sum(await asyncio.gather(*(limit.allow() for limit in limits))) for _ in range(4)]
+    assert rounds == [12, 12, 6, 0]
+
+
+@only_raftkv
+def test_threads_with_an_object_each_are_all_allowed(blocking_client: Client) -> None:
+    def request(_: int) -> bool:
+        start.wait(60)
+        return blocking.RateLimit(blocking_client, "api", 300, per=86_400, timeout=30).allow()
+
+    start = threading.Barrier(300)
+    with ThreadPoolExecutor(300) as threads:
+        assert all(threads.map(request, range(300)))
+    # Objects that shared nothing would need a request each, even without conflicts.
+    assert blocking_client.stats().calls < 300
+    assert not blocking.RateLimit(blocking_client, "api", 300, per=86_400, timeout=30).allow()
+
+
+@only_raftkv
+async def test_an_object_in_another_event_loop_gets_the_error_of_the_client(client: AsyncClient) -> None:
+    """A call in the client's own loop is under way, and cannot finish while this test blocks that loop."""
+    waiting = asyncio.create_task(daily(client).allow())
+    await client.connect()
+    with ThreadPoolExecutor(1) as thread, pytest.raises(ConfigError, match="another event loop"):
+        thread.submit(asyncio.run, daily(client).allow()).result()
+    assert await waiting
 
 
 async def test_wrong_numbers_are_refused(client: AsyncClient) -> None:
@@ -79,15 +115,16 @@ async def test_most_decisions_need_no_call_and_the_rest_of_a_batch_goes_back(cli
 @only_raftkv
 async def test_slow_exchanges_do_not_keep_batches_small(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each write of the bucket takes 0.5 s on a fake clock. The batches still grow, so few requests are needed."""
-    now, put = 0.0, client.put
+    now, commit = 0.0, client.commit
 
-    async def slow_put(*args: Any, **kwargs: Any) -> object:
+    async def slow_commit(*args: Any, **kwargs: Any) -> object:
         nonlocal now
         now += 0.5
-        return await put(*args, **kwargs)
+        return await commit(*args, **kwargs)
 
-    monkeypatch.setattr(client, "put", slow_put)
-    monkeypatch.setattr(rate_limit, "clock", SimpleNamespace(now=lambda: now, RATE_ERROR=0))
+    monkeypatch.setattr(client, "commit", slow_commit)
+    for module in (bucket_store, limit_state):
+        monkeypatch.setattr(module, "clock", SimpleNamespace(now=lambda: now, RATE_ERROR=0))
     limit = RateLimit(client, "api", 100_000, timeout=30)
     assert all([await limit.allow() for _ in range(1000)])
     assert client.stats().calls < 10
@@ -95,7 +132,8 @@ async def test_slow_exchanges_do_not_keep_batches_small(client: AsyncClient, mon
 
 @only_raftkv
 def test_a_forked_child_does_not_spend_the_batch(blocking_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rate_limit, "clock", SimpleNamespace(now=lambda: 0.0, RATE_ERROR=0))
+    for module in (bucket_store, limit_state):
+        monkeypatch.setattr(module, "clock", SimpleNamespace(now=lambda: 0.0, RATE_ERROR=0))
     limit = blocking.RateLimit(blocking_client, "api", 100_000, timeout=30)
     assert all(limit.allow() for _ in range(3))
     # The parent has a batch, which the stopped clock keeps valid. In a forked child, the call raises Closed instead.
@@ -103,15 +141,15 @@ def test_a_forked_child_does_not_spend_the_batch(blocking_client: Client, monkey
 
 
 async def test_a_wrong_clock_refills_once_and_stops_nothing(
-    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`right` and `quick` are created before the wall clock jumps 11 days ahead, and so keep the correct time."""
     right, quick = daily(client), RateLimit(client, "quick", 20)
-    monkeypatch.setattr(rate_limit, "time", SimpleNamespace(time=lambda: time.time() + 1e6))
+    monkeypatch.setattr(bucket_store, "time", SimpleNamespace(time=lambda: time.time() + 1e6))
     # The two limits share the 20 tokens and one more, although their clocks differ by 11 days.
-    assert sum([await limit.allow() for limit in (right, daily(client)) * 30]) == 21
+    assert sum([await limit.allow() for limit in (right, daily(other)) * 30]) == 21
     # A bucket that was emptied with the wrong clock still refills for a process with the right one.
-    await RateLimit(client, "quick", 20).acquire(20)
+    await RateLimit(other, "quick", 20).acquire(20)
     await quick.acquire(2, timeout=30)
 
 

@@ -1,0 +1,246 @@
+"""`BucketStore` reads and writes the keys of a rate limit.
+
+    <name>/.rate-limit/bucket             the `TokenBucket`
+    <name>/.rate-limit/tickets/<client>   a `Ticket` that no process has dealt with yet
+
+Tokens move only by a compare-and-swap on the bucket. The same transaction deletes the tickets that it has dealt with,
+so no ticket is paid twice. If the comparison fails, the transaction can leave a ticket instead.
+
+The bucket stores the time of its last refill. A process reads its wall clock only once, and then counts time with a
+monotonic clock. If the bucket's time is ahead of the process's time, the process adopts the bucket's time. Clock skew
+and clock steps can therefore neither refill the bucket repeatedly nor stall the refill.
+
+The keys have a lease, so the cluster deletes an idle bucket after it would be full anyway. If the bucket was written by
+a process whose clock is ahead, a new process uses the lease's remaining TTL to find out how much time has passed since
+that write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+import zlib
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple, cast
+
+from raftkv.client import (
+    AsyncClient,
+    Branches,
+    ConfigError,
+    Delete,
+    Get,
+    InvalidRequest,
+    Key,
+    KeyValue,
+    LeaseNotFound,
+    Put,
+    QuotaExceeded,
+    RangeResult,
+)
+from raftkv.client.for_recipes import SharedLease, clock, without_quota_wait
+from raftkv.recipes.resilience.token_bucket import Ticket, TokenBucket
+from raftkv.recipes.support.names import quoted
+from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
+
+# The key of an idle bucket is kept at least this long. A process reuses one lease for its writes of the key during a
+# tenth of this time, so a busy process needs a new lease once a minute.
+KEEP_MIN_S: Final = 600
+# If a bucket takes this long or longer to fill, its key has no lease and never expires.
+KEEP_MAX_S: Final = 10**9
+# The key outlasts the refill by this long, because the refill can be held up until the last batch has expired.
+KEEP_MARGIN_S: Final = 1.5
+# If the bucket's time is further than this ahead of the process's time, the process uses the remaining TTL of the
+# bucket's lease to advance its own time.
+CLOCK_AHEAD_S: Final = 0.25
+# One write deals with at most this many tickets, which fits the default limit of 128 operations in a transaction.
+TICKETS_PER_WRITE_MAX: Final = 120
+
+
+class TooManyTickets(Exception):
+    """The cluster has refused a write for its number of operations. The next write will deal with fewer tickets."""
+
+
+class LimitSettings(NamedTuple):
+    """The checked arguments of a `RateLimit`."""
+
+    prefix: bytes
+    rate: float  # tokens per second
+    burst: int
+    timeout_s: float
+    fail_open: bool
+    allow_change: bool
+
+
+class _View(NamedTuple):
+    """The keys of a rate limit at one revision."""
+
+    # This is None if the bucket's key does not exist.
+    bucket: TokenBucket | None
+    revision: int
+    lease: int
+    # The tickets by their keys, oldest first.
+    tickets: dict[bytes, Ticket]
+
+
+_NO_KEYS: Final = _View(None, 0, 0, {})
+
+
+class BucketStore:
+    """The keys of one rate limit as this process last saw them, and the transaction that changes them."""
+
+    def __init__(self, client: AsyncClient, settings: LimitSettings, client_id: Callable[[], str]) -> None:
+        """
+        Args:
+            client_id: returns an ID that no other client or process has.
+        """
+        self._client = client
+        self._settings = settings
+        self._client_id = client_id
+        self._settings_hash = zlib.crc32(repr(settings).encode())
+        self._key = settings.prefix + b"bucket"
+        self._tickets_prefix = settings.prefix + b"tickets/"
+        self._keep_s = 0.0
+        self._keep_at_least(max(KEEP_MIN_S, settings.burst / settings.rate + KEEP_MARGIN_S))
+        # This process refills the bucket according to its own time, which is `clock.now() + _clock_offset_s`.
+        self._clock_offset_s = time.time() - clock.now()
+        self._view = _NO_KEYS
+        self._tickets_per_write = TICKETS_PER_WRITE_MAX
+
+    async def load(self) -> TokenBucket:
+        """Return a copy of the bucket that was last seen, with this process's limit, and refilled up to now."""
+        rate, burst, stored = self._settings.rate, self._settings.burst, self._view.bucket
+        if stored is None:
+            return TokenBucket(rate, burst, tokens=burst, time=clock.now() + self._clock_offset_s)
+        # A recreated bucket starts full. So its key must not expire before the bucket would have refilled under the
+        # limit of every process that uses it.
+        self._keep_at_least(max(stored.keep, stored.burst / max(stored.rate, rate) + KEEP_MARGIN_S))
+        if stored.expires and self._view.lease and stored.time > clock.now() + self._clock_offset_s + CLOCK_AHEAD_S:
+            await self._set_clock_by_lease(stored.expires)
+        now = clock.now()
+        self._clock_offset_s = max(self._clock_offset_s, stored.time - now)
+        bucket = replace(stored, rate=rate, burst=burst, batches=dict(stored.batches))
+        bucket.advance(now + self._clock_offset_s)
+        return bucket
+
+    def batch_size(self, id: str) -> int | None:
+        """Return the size of a batch in the bucket that was last seen, even if it has expired. None means no batch."""
+        batch = self._view.bucket.batches.get(id) if self._view.bucket else None
+        return None if batch is None else batch[0]
+
+    @property
+    def ticket_ids(self) -> set[str]:
+        """The IDs of the tickets that were last seen."""
+        return {ticket.id for ticket in self._view.tickets.values()}
+
+    def due_tickets(self, bucket: TokenBucket) -> list[Ticket]:
+        """Return the other processes' tickets that `swap` will delete when it stores `bucket`, oldest first."""
+        own_key = self._ticket_key()
+        return [self._view.tickets[key] for key in self._due_keys(bucket) if key != own_key]
+
+    def _due_keys(self, bucket: TokenBucket) -> list[bytes]:
+        # A ticket with another limit is left to the processes with that limit, until it expires.
+        keys = [
+            key
+            for key, ticket in self._view.tickets.items()
+            if (ticket.rate, ticket.burst) == (bucket.rate, bucket.burst) or ticket.expires <= bucket.time
+        ]
+        # This process's own ticket must go in any case, because its write replaces what the ticket asks for.
+        keys.sort(key=self._ticket_key().__ne__)
+        return keys[: self._tickets_per_write]
+
+    def _ticket_key(self) -> bytes:
+        # A process reuses its key, because etcd's ranges slow down with each key that was deleted since a compaction.
+        return b"%s%s-%x" % (self._tickets_prefix, self._client_id().encode(), self._settings_hash)
+
+    async def swap(self, bucket: TokenBucket, ticket: Ticket | None) -> bool:
+        """Store `bucket` and delete the due tickets and this process's own, unless the bucket has changed meanwhile.
+
+        Otherwise, leave `ticket`. Either way, read the keys anew.
+
+        Returns:
+            Whether the bucket was stored.
+
+        Raises:
+            ConfigError: the stored bucket is malformed, or has a limit that this process may not override.
+            TooManyTickets: nothing was written or read.
+        """
+        done = self._due_keys(bucket)
+        swap = partial(self._swap, bucket, done)
+        try:
+            if ticket is not None:
+                # A quota can have room for the bucket, but not for a further key.
+                with contextlib.suppress(QuotaExceeded), without_quota_wait():
+                    return await self._leases.write(partial(swap, ticket), self._settings.timeout_s)
+            return await self._leases.write(partial(swap, None), self._settings.timeout_s)
+        except InvalidRequest as error:
+            if error.code != "TOO_MANY_OPS" or not done:
+                raise
+            self._tickets_per_write = len(done) // 2
+            raise TooManyTickets from error
+
+    async def _swap(self, bucket: TokenBucket, done: list[bytes], ticket: Ticket | None, lease: SharedLease) -> bool:
+        lease_ttl_s = (self._leases.keep_s or 0) * (1 + RETENTION_SLACK_FRACTION)
+        expires = lease.requested_at + self._clock_offset_s + lease_ttl_s if lease.id else 0.0
+        if lease.id == self._view.lease:
+            expires = max(expires, bucket.expires)
+        first = self._view.bucket or bucket
+        value = replace(bucket, rate=first.rate, burst=first.burst, expires=expires, keep=self._keep_s).encode()
+        leave = () if ticket is None else (Put(self._ticket_key(), ticket.encode(), lease.id),)
+        reads = Get(self._key), Get(self._tickets_prefix, prefix=True)
+        branches = Branches(
+            when=(Key(self._key).mod_revision == self._view.revision,),
+            then=(Put(self._key, value, lease.id), *map(Delete, done), *reads),
+            otherwise=(*leave, *reads),
+        )
+        result = await self._client.commit(branches, guards=(), timeout=self._settings.timeout_s)
+        buckets, tickets = cast("tuple[RangeResult, ...]", result.results[-2:])
+        # If the bucket is refused, the next compare-and-swap fails, and returns the value that the key has by then.
+        self._view = _NO_KEYS
+        if buckets.items:
+            item = buckets.items[0]
+            self._view = _View(self._decode(item.value), item.mod_revision, item.lease, _decode_tickets(tickets.items))
+        return result.succeeded
+
+    def _decode(self, value: bytes) -> TokenBucket:
+        settings = self._settings
+        try:
+            bucket = TokenBucket.decode(value)
+            if settings.allow_change or (math.isclose(bucket.rate, settings.rate) and bucket.burst == settings.burst):
+                return bucket
+            problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
+            hint = ", or pass allow_change=True to use this process's limit"
+        except ValueError:
+            problem = "the stored value is not a token bucket"
+            hint = ""
+        raise ConfigError("rate", f"{problem}; use another name, or delete {quoted(self._key)}{hint}")
+
+    def _keep_at_least(self, keep_s: float) -> None:
+        if keep_s > self._keep_s:
+            self._keep_s = keep_s
+            self._leases = RetentionLeases(self._client, keep_s if keep_s < KEEP_MAX_S else None)
+
+    async def _set_clock_by_lease(self, expires: float) -> None:
+        """Advance this process's time to a lower bound of the time on the last writer's clock.
+
+        The bound is `expires` minus the remaining TTL of the bucket's lease. It is safe because a lease never counts
+        down too fast.
+        """
+        with contextlib.suppress(LeaseNotFound, InvalidRequest):
+            remaining_s = (
+                await self._client.lease_info(self._view.lease, timeout=self._settings.timeout_s)
+            ).remaining_s
+            # Round the remaining time up, because etcd rounds it down to whole seconds.
+            remaining_s += 1.0 if remaining_s.is_integer() else 0.001
+            self._clock_offset_s = max(self._clock_offset_s, expires - remaining_s - clock.now())
+
+
+def _decode_tickets(items: tuple[KeyValue, ...]) -> dict[bytes, Ticket]:
+    """Return the tickets by key, oldest first. A value that is no ticket is left out, so that it stops no process."""
+    tickets = {}
+    for item in sorted(items, key=lambda item: item.mod_revision):
+        with contextlib.suppress(ValueError):
+            tickets[item.key] = Ticket.decode(item.value)
+    return tickets
