@@ -17,7 +17,7 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftkv/v1/lock.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"O\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\x12\r\n\x05\x66\x65nce\x18\x64 \x01(\x03\x12\x14\n\x0cwaiter_lease\x18\x65 \x01(\x03\"U\n\x0cLockResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x64 \x01(\x03\"+\n\rUnlockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x64 \x01(\x03\"M\n\x0eUnlockResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x10\n\x08released\x18\x64 \x01(\x08\x32~\n\x04Lock\x12\x37\n\x04Lock\x12\x16.raftkv.v1.LockRequest\x1a\x17.raftkv.v1.LockResponse\x12=\n\x06Unlock\x12\x18.raftkv.v1.UnlockRequest\x1a\x19.raftkv.v1.UnlockResponseP\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftkv/v1/lock.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"`\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\x12\r\n\x05\x66\x65nce\x18\x64 \x01(\x03\x12\x14\n\x0cwaiter_lease\x18\x65 \x01(\x03\x12\x0f\n\x07permits\x18\x66 \x01(\x03\"U\n\x0cLockResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x64 \x01(\x03\"+\n\rUnlockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05\x66\x65nce\x18\x64 \x01(\x03\"M\n\x0eUnlockResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x10\n\x08released\x18\x64 \x01(\x08\x32~\n\x04Lock\x12\x37\n\x04Lock\x12\x16.raftkv.v1.LockRequest\x1a\x17.raftkv.v1.LockResponse\x12=\n\x06Unlock\x12\x18.raftkv.v1.UnlockRequest\x1a\x19.raftkv.v1.UnlockResponseP\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,13 +25,13 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftkv.v1.lock_pb2', _globa
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_LOCKREQUEST']._serialized_start=59
-  _globals['_LOCKREQUEST']._serialized_end=138
-  _globals['_LOCKRESPONSE']._serialized_start=140
-  _globals['_LOCKRESPONSE']._serialized_end=225
-  _globals['_UNLOCKREQUEST']._serialized_start=227
-  _globals['_UNLOCKREQUEST']._serialized_end=270
-  _globals['_UNLOCKRESPONSE']._serialized_start=272
-  _globals['_UNLOCKRESPONSE']._serialized_end=349
-  _globals['_LOCK']._serialized_start=351
-  _globals['_LOCK']._serialized_end=477
+  _globals['_LOCKREQUEST']._serialized_end=155
+  _globals['_LOCKRESPONSE']._serialized_start=157
+  _globals['_LOCKRESPONSE']._serialized_end=242
+  _globals['_UNLOCKREQUEST']._serialized_start=244
+  _globals['_UNLOCKREQUEST']._serialized_end=287
+  _globals['_UNLOCKRESPONSE']._serialized_start=289
+  _globals['_UNLOCKRESPONSE']._serialized_end=366
+  _globals['_LOCK']._serialized_start=368
+  _globals['_LOCK']._serialized_end=494
 # @@protoc_insertion_point(module_scope)

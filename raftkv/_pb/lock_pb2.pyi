@@ -29,6 +29,7 @@ class LockRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
     WAITER_LEASE_FIELD_NUMBER: _builtins.int
+    PERMITS_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     lease: _builtins.int
     """The lock ends with this lease; 0 lets the server grant one."""
@@ -42,6 +43,11 @@ class LockRequest(_message.Message):
     """With `fence`, this may take the place of `lease`. A node that does not know this field would wait for the keys of
     nested locks, and refuses the call for its lack of a lease instead. Not of etcd.
     """
+    permits: _builtins.int
+    """Not 0, with `fence`: wait only until fewer than this many keys below the name are older, as for a semaphore's permit.
+    Unless the next younger key's owner waits at the same node, the key is then written again unchanged, which tells a
+    waiter that watches it to move up. At most 10,000. Not of etcd.
+    """
     def __init__(
         self,
         *,
@@ -49,10 +55,11 @@ class LockRequest(_message.Message):
         lease: _builtins.int = ...,
         fence: _builtins.int = ...,
         waiter_lease: _builtins.int = ...,
+        permits: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "lease", b"lease", "name", b"name", "waiter_lease", b"waiter_lease"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "lease", b"lease", "name", b"name", "permits", b"permits", "waiter_lease", b"waiter_lease"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,6 +36,8 @@ from raftkv.client.coordination.lease_scope import LeaseScope
 from raftkv.client.coordination.lock import lock_queue
 from raftkv.client.coordination.loss import KEY_GONE, KEY_GONE_REASON, Loss, LossCause
 from raftkv.client.coordination.open_blocks import Place, outside_blocks
+from raftkv.client.coordination.server_wait import WaitEnd, wait_on_server
+from raftkv.client.coordination.waiting_lines import WaitingLines
 from raftkv.client.deadline_scope import (
     DeadlineScope,
     TimeIsUp,
@@ -49,6 +51,7 @@ from raftkv.client.keys import to_bytes
 from raftkv.client.options import Default, check_seconds, repeatable_timeout
 from raftkv.client.slips import must_use
 from raftkv.client.txn import Bundle, GuardArg, guard_of, guards_of
+from raftkv.common.lock_keys import PERMITS_MAX
 
 __all__ = [  # noqa: RUF022 - by subject
     # Helpers that check and convert arguments and values.
@@ -66,6 +69,7 @@ __all__ = [  # noqa: RUF022 - by subject
     # Helpers for recipes that hold locks and leases.
     "KEY_GONE",
     "KEY_GONE_REASON",
+    "PERMITS_MAX",
     "Acquisition",
     "BaseLock",
     "LeaseScope",
@@ -73,6 +77,8 @@ __all__ = [  # noqa: RUF022 - by subject
     "LossCause",
     "Place",
     "SharedLease",
+    "WaitEnd",
+    "WaitingLines",
     "body_of",
     "clock",
     "expiry",
@@ -86,6 +92,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "lock_queue",
     "outside_blocks",
     "wait_for_releases",
+    "wait_on_server",
     # Helpers that enforce the caller's `deadline` block.
     "DeadlineScope",
     "TimeIsUp",

@@ -13,6 +13,9 @@ IN_GRANT_BYTES_MAX: Final = 4096
 most this many bytes. The transaction that the node builds for joining contains the name eleven times.
 """
 
+PERMITS_MAX: Final = 10_000
+"""The number of a semaphore's permits is limited, because the keys of all holders are read at once."""
+
 # The SDK marks the lease IDs that it generates for locks: in hexadecimal, they begin with 7cac, 7cad, 7cae or 7caf. No
 # ID that is a timestamp begins like that, and only one in 16,384 IDs that are hashes does.
 _MARK: Final = 0x7CAC >> 2

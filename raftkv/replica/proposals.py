@@ -22,7 +22,8 @@ under the same numbers without being executed twice.
 
 A log entry takes all commands that are waiting. If no entry is in flight, the leader does not wait for more commands,
 because that would cost much when there are few callers, and gain little when there are many. Nor are the waiting
-commands spread over several small entries, because each entry has a fixed cost.
+commands spread over several small entries, because each entry has a fixed cost. Only a command whose caller is in no
+hurry waits briefly for another one.
 
 See docs/internals/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
 """
@@ -52,6 +53,8 @@ class PendingCommand:
     """An opaque object that identifies the caller. It is returned with the result."""
     leader_only: bool = False
     """Whether the command is valid only during this node's current term as leader."""
+    due_tick: int = 0
+    """The tick until which the command may wait for another command to share its log entry; 0 if it may not."""
     term: int = 0
     """The term in which the command was sent; 0 while it is queued."""
     abandoned: bool = False
@@ -92,6 +95,15 @@ class Proposals:
     def has_sent(self, term: int) -> bool:
         """Return whether a command that was sent in `term` has not been applied yet."""
         return self._sent_term == term and self._sent_count > 0
+
+    def can_all_wait(self, tick: int) -> bool:
+        """Return whether all queued commands may wait during `tick` for another command."""
+        return not self.leader_only_queue and all(self._pending[seq].due_tick > tick for seq in self.queue)
+
+    @property
+    def has_waited(self) -> bool:
+        """Whether the oldest queued command is one that could wait for another command."""
+        return bool(self.queue) and self._pending[self.queue[0]].due_tick > 0
 
     def add(self, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False) -> PendingCommand:
         """Queue one command."""

@@ -52,6 +52,9 @@ Without this limit, concurrent writes on a slow network would take two round tri
 their own.
 """
 
+PATIENT_HOLD_TICKS = 2
+"""The longest time for which a command that can wait is held back. The first of these ticks may come at once."""
+
 ENTRIES_IN_FLIGHT_MAX = 16
 """The number of uncommitted entries at which the leader stops proposing, so that further commands stay queued.
 
@@ -134,7 +137,9 @@ class Replica:
 
     # Inputs from the driver and from callers.
 
-    def propose(self, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False) -> PendingCommand:
+    def propose(
+        self, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False, can_wait: bool = False
+    ) -> PendingCommand:
         """Submit a command. Its outcome is later reported in `Answers` with `waiter`.
 
         Args:
@@ -142,8 +147,12 @@ class Replica:
             payload: the command itself, encoded.
             leader_only: the command is valid only in the current term, and only if this node is its leader; see
                 proposals.py.
+            can_wait: a leader may keep the command for `PATIENT_HOLD_TICKS`, to share an entry with a later one.
         """
-        return self._proposals.add(kind, payload, waiter, leader_only=leader_only)
+        pending = self._proposals.add(kind, payload, waiter, leader_only=leader_only)
+        if can_wait:
+            pending.due_tick = self._ticks + PATIENT_HOLD_TICKS
+        return pending
 
     def read(self, waiter: object) -> PendingRead:
         """Request a linearizable read. Once it may be served, `Answers.reads` contains `waiter`."""
@@ -373,6 +382,8 @@ class Replica:
                 self._forwards_since_apply += 1
                 self._forward(leader, commands)
             return
+        if not self._forwarded_groups and self._proposals.can_all_wait(self._ticks):
+            return
         uncommitted_count = raft.log.last - raft.log.commit
         if uncommitted_count == 0 or (uncommitted_count < self._entries_in_flight_max and self._is_batch_due()):
             self._batch_due_tick = self._ticks + self._batch_hold_ticks
@@ -401,12 +412,15 @@ class Replica:
         leader_only = self._proposals.take_leader_only(raft.term)
         if leader_only:
             groups.append(Group(raft.node_id, self.incarnation, leader_only))
+        # Commands that have waited for a forwarded one arrived before it, and stay ahead of it.
+        local_index = len(groups) if self._proposals.has_waited else None
         if self._forwarded_term == raft.term:
             groups.extend(self._forwarded_groups)
         self._forwarded_groups.clear()
         local_commands = self._proposals.take(raft.term)
         if local_commands:
-            groups.append(Group(raft.node_id, self.incarnation, local_commands))
+            local_group = Group(raft.node_id, self.incarnation, local_commands)
+            groups.insert(len(groups) if local_index is None else local_index, local_group)
         batches = list(_batches(groups, self._entry_bytes_max))
         if batches:
             # `force` skips the limit on uncommitted bytes, since `accepts_proposals` was checked above.

@@ -95,10 +95,17 @@ class PendingRequests:
         return future
 
     def submit_with_waiter(
-        self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
+        self,
+        waiter: Waiter,
+        kind: CommandKind,
+        payload: bytes,
+        deadline: float | None,
+        *,
+        leader_only: bool = False,
+        can_wait: bool = False,
     ) -> None:
-        """Like `submit`, but pass the result to `waiter`."""
-        handle = self._replica.propose(kind, payload, waiter, leader_only=leader_only)
+        """Like `submit`, but pass the result to `waiter`. `Replica.propose` explains `can_wait`."""
+        handle = self._replica.propose(kind, payload, waiter, leader_only=leader_only, can_wait=can_wait)
         self._waiting[waiter] = (self.effective_deadline(deadline), handle, self._clock())
 
     def read(self, deadline: float | None) -> asyncio.Future[object]:

@@ -44,13 +44,17 @@ class WaitingLines:
 
     def __init__(self, pool: Pool) -> None:
         self._pool: Final = pool
-        self._lines: Final[dict[bytes, _Line]] = {}
+        self._lines: Final[dict[tuple[bytes, int], _Line]] = {}
         self._calling_count = 0
 
     @contextlib.asynccontextmanager
-    async def turn(self, name: bytes, fence: int) -> AsyncIterator[None]:
-        """Stand in the line of the lock `name` during the block. Enter the block once the waiter may open a call."""
-        line = self._lines.setdefault(name, _Line())
+    async def turn(self, name: bytes, fence: int, permits: int = 0) -> AsyncIterator[None]:
+        """Stand in the line of the lock `name` during the block. Enter the block once the waiter may open a call.
+
+        The waiters for a semaphore have a line for each number of `permits`, because a later waiter with more permits
+        may get its turn first.
+        """
+        line = self._lines.setdefault((name, permits), _Line())
         place = _Place(fence)
         bisect.insort(line.parked, place, key=lambda each: each.fence)
         try:
@@ -65,7 +69,7 @@ class WaitingLines:
                 line.parked.remove(place)
             self._move_up(line)
             if not line.calling:
-                del self._lines[name]
+                del self._lines[name, permits]
 
     def _move_up(self, line: _Line) -> None:
         while line.parked and (line.is_first_parked() or self._calling_count < self._pool.overflow.spare_streams()):

@@ -1,6 +1,6 @@
 """Base classes for the lock-like objects in `raftkv.recipes`, such as semaphore permits and claims on queue items.
 
-These objects share `BaseLock` with `raftkv.Lock`, but acquire through transactions and watches, not the lock service.
+These objects share `BaseLock` with `raftkv.Lock`, but put their keys with transactions of their own.
 """
 
 from __future__ import annotations
@@ -37,11 +37,15 @@ from raftkv.client.for_recipes import (
     Acquisition,
     BaseLock,
     Default,
+    LeaseScope,
     Loss,
     LossCause,
     Place,
+    WaitEnd,
+    WaitingLines,
     check_seconds,
     to_bytes,
+    wait_on_server,
 )
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -159,6 +163,23 @@ class RecipeAcquisition(Acquisition):
         own_key_result = await self._client.range(self.key, keys_only=True, serializable=False)
         self.check_own_key_in(own_key_result)
         return own_key_result.revision
+
+    async def wait_on_server(self, prefix: bytes, permits: int) -> bool:
+        """Let a node wait until our key is among the oldest `permits` keys under `prefix`.
+
+        Return False if the caller must wait with watches instead, as on etcd. Raise LockLost if our key or our lease is
+        lost.
+        """
+        pool = self.context.pool
+        if not (self.may_wait and pool.view.is_raftkv):
+            return False
+        prefix = self._namespace + prefix
+        with LeaseScope(self):
+            async with pool.shared(WaitingLines).turn(prefix, self.fence, permits):
+                end = await wait_on_server(self.context, prefix[:-1], self.lease.id, self.fence, permits)
+        if end is WaitEnd.KEY_GONE:
+            raise self._record_loss(KEY_GONE)
+        return end is WaitEnd.ACQUIRED
 
     async def wait_for_key_event(
         self, key: bytes, wanted: Callable[[Event], bool], *, after_revision: int, prefix: bool = False

@@ -1,7 +1,8 @@
 """`Semaphore`: a distributed counting semaphore. Permits are granted in request order.
 
 Each process takes a *place* in a queue, by putting the key `<name>/.semaphore/place/<lease id in hex>`. The processes
-with the oldest keys hold the permits. When a holder leaves, only two waiters wake, however long the queue is:
+with the oldest keys hold the permits. On raftkv, a waiter asks a node to answer when its turn has come. On etcd, it
+waits with watches. When a holder leaves, only two such waiters wake, however long the queue is:
 
 1. The first waiter watches all keys, so it sees the deletion. It takes the permit and rewrites its own key.
 2. The second waiter watches only the first waiter's key, sees the rewrite, and becomes the first waiter.
@@ -12,17 +13,13 @@ If a waiter dies, its key is deleted with its lease, and the next waiter moves u
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Duration, Key, KeyValue, Put, Text
-from raftkv.client.for_recipes import Place, must_use
+from raftkv.client.for_recipes import PERMITS_MAX, Place, must_use
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import is_any_event, is_delete
-
-# The number of permits is limited because a waiter reads the keys of all holders in one request.
-PERMITS_MAX: Final = 10_000
 
 
 class Semaphore(Named):
@@ -48,13 +45,13 @@ class Semaphore(Named):
         allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
             ConfigError. The stored limit does not change.
 
-    Without contention, a permit costs a lease and a transaction, and its release revokes the lease. A waiter reads up
-    to `permits` + 2 keys each time it checks.
+    Without contention, a permit costs a lease and a transaction, and its release revokes the lease. Waiting costs one
+    more request on raftkv. On etcd, a waiter reads up to `permits` + 2 keys each time it checks.
 
-    With `allow_change`, processes can use different numbers of permits. A waiter with the lower number may then wait
-    until the holder directly ahead of it releases its permit, even if other permits are free. The waiters behind it may
-    be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters, whereas
-    `holders` uses this object's number.
+    With `allow_change`, processes can use different numbers of permits. On etcd, a waiter with the lower number may
+    then wait until the holder directly ahead of it releases its permit, even if other permits are free. The waiters
+    behind it may be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters,
+    whereas `holders` uses this object's number.
     """
 
     # This default applies to objects from older pickles, which lack the attribute.
@@ -159,7 +156,7 @@ class Permit(RecipeLock):
         permits = semaphore.permits
         # Put our key under `queue_prefix`, and count all keys there, including ours.
         queue_length = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
-        if queue_length <= permits:
+        if queue_length <= permits or await acquisition.wait_on_server(queue_prefix, permits):
             return
         while True:
             # The keys come newest first. The limit leaves room for our key, one earlier waiter, and all holders.

@@ -97,11 +97,14 @@ class Services:
         self.observers = election.observers
         """Counts open Observe streams, separately from `inflight`."""
         self.watch_service = WatchService(node, access, self.watches, load_limits)
+        session = SessionService(
+            node, access, kv, lease, self._lock_queue.lines, self._background_reads, quota, load_limits, self.counts
+        )
         cluster = ClusterService(node, access)
         all_services: tuple[Service, ...] = (
             kv.service(),
             lease.service(),
-            SessionService(node, access, kv, lease, self._background_reads, quota, load_limits, self.counts).service(),
+            session.service(),
             cluster.service(),
             MaintenanceService(node, access, self._background_reads).service(),
             self.watch_service.service(),

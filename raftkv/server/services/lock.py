@@ -11,6 +11,7 @@ A Lock or Campaign request without a lease gets one of 60 seconds, which is not 
 from __future__ import annotations
 
 from raftkv._pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
+from raftkv.common.lock_keys import PERMITS_MAX
 from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import InvalidField, WaiterExpired
 from raftkv.server.node_api import NodeApi, fill_header
@@ -55,7 +56,8 @@ class LockService:
 
         Normally this call creates the caller's key in the lock's queue. A client that has already created the key
         passes the key's create_revision as `request.fence`, and the call then only waits. Unlike etcd's call, it
-        fails rather than wait for data or for the key of a nested lock.
+        fails rather than wait for data or for the key of a nested lock. With `request.permits`, it waits for a permit
+        of a semaphore.
         """
         request = LockRequest.FromString(raw)
         caller = self._access.caller(context)
@@ -63,12 +65,20 @@ class LockService:
         lease = request.waiter_lease or request.lease
         if request.fence and not lease:
             raise InvalidField("lease", "must not be 0 when fence is set")
+        if not 0 <= request.permits <= PERMITS_MAX:
+            raise InvalidField("permits", f"{request.permits} is not a number from 0 to {PERMITS_MAX}")
+        if request.permits and not request.fence:
+            raise InvalidField("fence", "must not be 0 when permits is set")
         name = request.name
         deadline = deadline_of(context)
         try:
             # `hold` enforces the node's limits on the number and size of waiting calls.
             with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):
-                if request.fence:
+                if request.permits:
+                    held_key = await self._queue.wait_for_permit(
+                        caller, name, lease, request.fence, request.permits, deadline
+                    )
+                elif request.fence:
                     held_key = await self._queue.wait_for_existing_key(caller, name, lease, request.fence, deadline)
                 else:
                     # With `value=None`, an existing key keeps its value.

@@ -12,6 +12,9 @@ dead client does not block the queue, and a waiter notices immediately when its 
 libraries implement the same algorithm with Txn and Watch and use the same key format, so they can share a queue with
 clients that call Lock or Campaign.
 
+A semaphore has the same kind of queue, in which as many of the oldest keys as there are permits are held.
+`lock_waiters` describes how its waiters wake.
+
 A failed Lock or Campaign call has to remove its key, but the client may already have retried with the same key,
 possibly on another node. Three operations make this safe:
 
@@ -63,6 +66,7 @@ from raftkv.server.load.limits import request_limits
 from raftkv.server.load.pools import CallPool, ReplicatedPool
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.background_reads import LOOP_COST_MAX, BackgroundReads
+from raftkv.server.services.lock_waiters import LockWaiters
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.buffers import HistoryGone, Listener
 from raftkv.server.watch.hub import WatchHub
@@ -137,6 +141,10 @@ class KeyGone(Exception):
     """The caller's key no longer exists, or belongs to another lease."""
 
 
+class _MovedUp(Exception):
+    """Interrupts the wait of a call that has become the first of this node's waiters for a semaphore."""
+
+
 class LockQueue:
     """Performs the queue operations for all lock and election calls on one node."""
 
@@ -167,6 +175,8 @@ class LockQueue:
         self._is_stopping = False
         # The listeners of the calls that are waiting for a key to change.
         self._listeners: dict[Listener, None] = {}
+        self.lines = LockWaiters()
+        """The calls that wait for each lock, election or semaphore."""
         self.waiters = CallPool("lock_waiters", WAITERS_MAX, WAITER_BYTES_MAX)
         """Counts and limits the waiting calls. The Lock and Election services register their calls here."""
 
@@ -258,6 +268,24 @@ class LockQueue:
         # If the key was written after its creation, the writer may be an `acquire` call, which could still delete the
         # key after failing. `_claim` prevents that.
         return held_key if held_key.mod_revision == create_revision else await self._claim(caller, held_key, deadline)
+
+    async def wait_for_permit(
+        self, caller: Caller, name: bytes, lease: int, create_revision: int, permits: int, deadline: float | None
+    ) -> HeldKey:
+        """Wait until fewer than `permits` keys are older than a key that the client has created.
+
+        Raises:
+            KeyGone: no key with this lease was created at `create_revision`, or it was deleted while the call waited.
+            RequestError: the node abandoned the request.
+        """
+        key = contender_key(name, lease)
+        held_key = await self._wait_until_oldest(caller, name, key, create_revision, lease, deadline, permits=permits)
+        response = await self._read_local(_successor_txn(name, create_revision))
+        successor_kvs = response.responses[0].response_range.kvs
+        if successor_kvs and not self.lines.has(name, permits, successor_kvs[0].create_revision):
+            # The next waiter may be a client that watches this key, and moves up only when it changes.
+            return await self._claim(caller, held_key, deadline)
+        return held_key
 
     async def proclaim(
         self, caller: Caller, key: bytes, create_revision: int, lease: int, value: bytes, deadline: float | None
@@ -487,8 +515,12 @@ class LockQueue:
         deadline: float | None,
         *,
         refuses_data: bool = False,
+        permits: int = 0,
     ) -> HeldKey:
+        """Wait until `key` is the oldest in its queue, or among the oldest `permits` keys if that is not 0."""
+        holders_max = permits or 1
         request = _own_and_predecessor_txn(name, key, create_revision)
+        request.success[1].request_range.limit = holders_max
         check_txn(request, self._limits)
 
         def check_permissions() -> None:
@@ -499,44 +531,54 @@ class LockQueue:
         # Remember where the Raft log ends at the start of this call.
         start_mark = self._node.mark_log_end()
         has_read = False
-        while True:
-            self._check_serving()
-            # The first read may be stale, because it only selects the predecessor to wait for. The read that decides
-            # the result must be linearizable. That normally takes a round trip to a quorum.
-            #
-            # If this node is the leader, it can skip the round trip once it has applied an entry that it appended after
-            # `start_mark`. Its state then contains every write committed before this call started. Typically, that
-            # entry is the release that woke this waiter.
-            linearizable = self._node.has_applied_past(start_mark)
-            if has_read and not linearizable:
-                linearizable = True
-                await self._read_barrier(deadline, wait_for_quorum=True)
-            else:
-                self._quota.check_not_corrupt()
-            response = await self._read_local(request)
-            check_permissions()
-            # All later reads must be linearizable.
-            has_read = True
-            own_kvs = response.responses[0].response_range.kvs
-            predecessor_kvs = response.responses[1].response_range.kvs
-            exists = bool(own_kvs) and own_kvs[0].create_revision == create_revision and own_kvs[0].lease == lease
-            if exists and predecessor_kvs:
-                if refuses_data and not is_contender(name + b"/", predecessor_kvs[0].key, predecessor_kvs[0].lease):
-                    raise InvalidField("name", "an older key below this name is not that of a contender")
+        with self.lines.join(name, permits, create_revision) as waiter:
+            while True:
+                self._check_serving()
+                # The first read may be stale, because it only selects the predecessor to wait for. The read that
+                # decides the result must be linearizable. That normally takes a round trip to a quorum.
+                #
+                # If this node is the leader, it can skip the round trip once it has applied an entry that it appended
+                # after `start_mark`. Its state then contains every write committed before this call started.
+                # Typically, that entry is the release that woke this waiter.
+                linearizable = self._node.has_applied_past(start_mark)
+                if has_read and not linearizable:
+                    linearizable = True
+                    await self._read_barrier(deadline, wait_for_quorum=True)
+                else:
+                    self._quota.check_not_corrupt()
+                response = await self._read_local(request)
+                check_permissions()
+                # All later reads must be linearizable.
+                has_read = True
                 revision = response.header.revision
-                # Wait until the caller's key or the next older key is deleted. If the listener missed changes
-                # (HistoryGone), read again at once.
-                with contextlib.suppress(HistoryGone), self.listen(check_permissions) as listener:
-                    # With `refuses_data`, the call must not wait behind a key that has no lease, because nothing would
-                    # delete that key. A put can detach the predecessor (the next older key) from its lease. So with
-                    # that flag, a put to the predecessor also ends the wait.
-                    for watched_key, no_put in ((predecessor_kvs[0].key, not refuses_data), (key, True)):
-                        listener.add(watched_key, watched_key + b"\0", revision + 1, no_put=no_put)
-                    await listener.next()
-            elif linearizable:
-                if not exists:
-                    raise KeyGone
-                return HeldKey(key, create_revision, lease, response.header.revision, own_kvs[0].mod_revision)
+                own_kvs = response.responses[0].response_range.kvs
+                older_kvs = response.responses[1].response_range.kvs
+                exists = bool(own_kvs) and own_kvs[0].create_revision == create_revision and own_kvs[0].lease == lease
+                if not exists or len(older_kvs) < holders_max:
+                    if not linearizable:
+                        continue
+                    if not exists:
+                        raise KeyGone
+                    return HeldKey(key, create_revision, lease, revision, own_kvs[0].mod_revision)
+                predecessor = older_kvs[0]
+                if refuses_data and not is_contender(name + b"/", predecessor.key, predecessor.lease):
+                    raise InvalidField("name", "an older key below this name is not that of a contender")
+                # If the listener missed changes (HistoryGone), read again at once.
+                with contextlib.suppress(HistoryGone, _MovedUp), self.listen(check_permissions) as listener:
+                    if not permits:
+                        # With `refuses_data`, the call must not wait behind a key that has no lease, because nothing
+                        # would delete that key. A put can detach the predecessor from its lease. So with that flag, a
+                        # put to the predecessor also ends the wait.
+                        listener.add(predecessor.key, predecessor.key + b"\0", revision + 1, no_put=not refuses_data)
+                    elif waiter.is_first:
+                        listener.add(*queue_key_range(name), revision + 1, no_put=True)
+                    else:
+                        waiter.on_first = partial(listener.fail, _MovedUp())
+                    listener.add(key, key + b"\0", revision + 1, no_put=True)
+                    try:
+                        await listener.next()
+                    finally:
+                        waiter.on_first = None
 
     async def _read_barrier(self, deadline: float | None, *, wait_for_quorum: bool) -> None:
         """Wait until a read of the local state is linearizable."""
@@ -628,6 +670,14 @@ def _own_and_predecessor_txn(name: bytes, key: bytes, create_revision: int) -> T
     get_predecessor.request_range.max_create_revision = create_revision - 1
     get_predecessor.request_range.keys_only = True
     return TxnRequest(success=[_get(key), get_predecessor])
+
+
+def _successor_txn(name: bytes, create_revision: int) -> TxnRequest:
+    """Build a transaction that reads the oldest key that was created after `create_revision`."""
+    get_successor = _get_oldest(name)
+    get_successor.request_range.min_create_revision = create_revision + 1
+    get_successor.request_range.keys_only = True
+    return TxnRequest(success=[get_successor])
 
 
 def _get_oldest(name: bytes) -> RequestOp:

@@ -20,7 +20,7 @@ from functools import cached_property, partial
 
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import TxnRequest
-from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest, LeaseTimeToLiveRequest
+from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.rpc.buffers import Payload
 from raftkv.server.auth.access import Access, RequiredLogin, refusal_error
@@ -32,6 +32,7 @@ from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.kv import KVService
 from raftkv.server.services.lease import LeaseService
 from raftkv.server.services.load_limits import LoadLimits
+from raftkv.server.services.lock_waiters import LockWaiters
 from raftkv.server.services.methods import REQUEST_TYPES, MethodCounts, Service, ServiceMethod, Stream
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session_stream import Read, RequestHandler, Route, SessionStreamHandler, StreamRequest
@@ -47,6 +48,8 @@ The state machine's own limit is twice as high, because several nodes may admit 
 """
 CLOSED_SESSIONS_MAX = 1_000
 """The maximum number of sessions that one request may close."""
+HURRY_TICKS = 10
+"""A request to join the queue of a lock is never held back if its deadline is fewer than this many ticks away."""
 
 
 class SessionService:
@@ -58,6 +61,7 @@ class SessionService:
         access: Access,
         kv: KVService,
         lease: LeaseService,
+        lock_waiters: LockWaiters,
         reads: BackgroundReads,
         quota: StorageQuota,
         load_limits: LoadLimits,
@@ -75,6 +79,7 @@ class SessionService:
         self._access = access
         self._kv = kv
         self._lease = lease
+        self._lock_waiters = lock_waiters
         self._reads = reads
         self._quota = quota
         self._load_limits = load_limits
@@ -193,7 +198,21 @@ class SessionService:
         lock = self._lease.build_lock_command(payload)
         self._mutate(request, message, CommandKind.LEASE_GRANT, command, encode, uses_space=True, lock=lock)
 
-    def _grant_and_lock(self, request: StreamRequest, kind: CommandKind, grant: bytes, lock: bytes) -> None:
+    def _can_join_later(self, request: StreamRequest, payload: bytes) -> bool:
+        """Return whether a grant that joins a lock's queue can wait for the next command to share its log entry.
+
+        If a call already waits for the lock, a release must be committed before the new contender's turn comes. An
+        entry of its own would thus gain the contender nothing, but would delay a release that arrives just after it.
+        """
+        grant = LeaseGrantRequest.FromString(payload)
+        if grant.lock_if_free or not self._lock_waiters.is_awaited(grant.lock_name):
+            return False
+        hurry_s = HURRY_TICKS * self._node.config.tick_ms / 1000
+        return request.deadline is None or request.deadline > asyncio.get_running_loop().time() + hurry_s
+
+    def _grant_and_lock(
+        self, request: StreamRequest, kind: CommandKind, grant: bytes, lock: bytes, can_wait: bool
+    ) -> None:
         """Submit a lease grant, followed by the transaction `lock`, which requests a lock using the new lease.
 
         Respond as soon as the grant has been applied. The two commands nearly always share a log entry. If they do not,
@@ -208,10 +227,10 @@ class SessionService:
             lock_command = request.stream.caller.wrap_with_identity(*lock_command)
         granted: asyncio.Future[Result] = asyncio.Future()
         locked: asyncio.Future[Result] = asyncio.Future()
-        node.submit_with_waiter(granted, kind, grant, request.deadline)
+        node.submit_with_waiter(granted, kind, grant, request.deadline, can_wait)
         # Submit the second command in an empty `contextvars` context, which has no trace. Otherwise the request's trace
         # would show the steps of the shared log entry twice.
-        contextvars.Context().run(node.submit_with_waiter, locked, *lock_command, request.deadline)
+        contextvars.Context().run(node.submit_with_waiter, locked, *lock_command, request.deadline, can_wait)
         lock_fields = b""
 
         def collect(_: object) -> None:
@@ -341,7 +360,7 @@ class SessionService:
                 request.encode_result = encode_result
                 self._node.submit_with_waiter(request, kind, payload, request.deadline)
             else:
-                self._grant_and_lock(request, kind, payload, lock)
+                self._grant_and_lock(request, kind, payload, lock, self._can_join_later(request, message.payload))
             return
 
         async def wait_and_propose() -> bytes | LazyResponse:

@@ -226,6 +226,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         "SnapshotRequest.linearizable": 102,
         "StatusResponse.unconfirmed_backup": 105,
         "LockRequest.waiter_lease": 101,
+        "LockRequest.permits": 102,
         "LeaseGrantRequest.lock_name": 101,
         "LeaseGrantRequest.lock_value": 102,
         "LeaseGrantRequest.lock_if_free": 103,

@@ -38,7 +38,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Semaphore
-from raftkv.recipes.coordination.recipe_lock import RecipeLock
+from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from tests.support.waiting import eventually
 from tests.unit.recipes.store import CountingClient, Store, quiet
 
@@ -97,7 +97,9 @@ async def test_waiters_hold_in_the_order_in_which_they_came(kind: str, make: Mak
 
 @pytest.mark.slow
 @pytest.mark.parametrize("waiters", [3, 30])
-async def test_a_free_permit_wakes_two_waiters_however_many_there_are(waiters: int, make: Make) -> None:
+async def test_a_free_permit_wakes_two_waiters_however_many_there_are(waiters: int, make: Make, monkeypatch) -> None:
+    """The waiters use watches, as they do on etcd."""
+    monkeypatch.setattr(RecipeAcquisition, "wait_on_server", AsyncMock(return_value=False))
     holders = [await Semaphore(make(), "x", 2).permit().acquire() for _ in range(2)]
     clients = [make() for _ in range(waiters)]
     tasks = []

@@ -483,6 +483,23 @@ def test_a_command_that_cannot_be_encoded_is_ignored(three: Table) -> None:
     assert three[1].raft.role is Role.LEADER
 
 
+def test_a_command_that_can_wait_is_proposed_at_the_second_tick(three: Table) -> None:
+    three[1].replica.propose(1, b"patient", b"patient", can_wait=True)
+    three.tick()
+    assert three[1].payloads() == []
+    three.tick()
+    assert three[1].payloads() == [[b"patient"]]
+
+
+@pytest.mark.parametrize("node", [1, 2])
+def test_a_command_that_can_wait_stays_ahead_of_the_next_one_and_does_not_delay_it(three: Table, node: int) -> None:
+    three[1].replica.propose(1, b"patient", b"patient", can_wait=True)
+    three.settle()
+    three[node].propose(b"next")
+    three.settle()
+    assert three[1].payloads() == [[b"patient", b"next"]]
+
+
 # Reads.
 
 

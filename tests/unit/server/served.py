@@ -104,7 +104,7 @@ class Served:
     def failing(self, fault: Exception, *, commands: bool = True) -> Iterator[None]:
         """Let new linearizable reads fail with `fault`, and by default new commands too."""
 
-        def fail(waiter: Any, *_: object) -> None:
+        def fail(waiter: Any, *_: object, **__: object) -> None:
             asyncio.get_running_loop().call_soon(lambda: waiter.done() or waiter.set_exception(fault))
 
         names = ("read_with_waiter", "submit_with_waiter") if commands else ("read_with_waiter",)

@@ -216,6 +216,19 @@ async def test_a_wait_for_an_existing_key_is_refused_behind_a_nested_lock(served
     assert keys(served, b"l/") == [b"l/2", b"l/inner/9"]
 
 
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"permits": -1, "fence": 1}, "permits: -1 is not a number from 0 to 10000"),
+        ({"permits": 10_001, "fence": 1}, "permits: 10001 is not a number from 0 to 10000"),
+        ({"permits": 2}, "fence: must not be 0 when permits is set"),
+    ],
+)
+async def test_a_wait_for_a_permit_needs_a_key_and_a_valid_number(served: Served, fields, message) -> None:
+    error = await failure(locks(served).Lock(lock_pb2.LockRequest(name=b"l", waiter_lease=1, **fields)))
+    assert message in error.details()
+
+
 @pytest.mark.parametrize("off", [-1, 1, 1 << 40])
 async def test_a_wait_with_another_token_finds_no_key(served: Served, off: int) -> None:
     first = await enter(served, 1)
