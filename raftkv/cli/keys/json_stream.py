@@ -88,6 +88,25 @@ class JsonStream:
             return self._long_object(line)
         raise _not_an_entry(line, "this is too large")
 
+    def ready_values(self, gap: re.Pattern[str]) -> Iterator[tuple[int, Any]]:
+        """Yield the next values with their lines, as long as they are valid, in the buffer, and each follows a `gap`.
+
+        This is several times as fast as `value`. It stops before anything else, which the other methods then read or
+        report. `gap` must match only before an object, because a number may continue in the next chunk.
+        """
+        text = self._text
+        # `value` reads or rejects what is longer, without decoding it at once.
+        if len(text) - self._position > _SHORT_CHARACTERS_MAX:
+            return
+        while found := gap.match(text, self._position):
+            try:
+                value, end = _DECODER.raw_decode(text, found.end())
+            except ValueError, RecursionError:
+                return
+            line = self.line + found[0].count("\n")
+            self._advance(end)
+            yield line, value
+
     def items(self, brackets: str) -> Iterator[None]:
         """Yield once before each item of an array or object. The caller must read the item.
 

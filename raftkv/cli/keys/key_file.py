@@ -11,10 +11,9 @@ too.
 from __future__ import annotations
 
 import base64
-import contextlib
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO, NamedTuple
 
 from raftkv.cli.keys.json_stream import BadInput, JsonStream
@@ -28,7 +27,11 @@ _FIELDS = {
     "etcd": {"key", "value", "lease", "create_revision", "mod_revision", "version"},
     "consul": {"key", "value", "flags", "namespace", "partition"},
 }
+_ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 _ETCD_RESPONSE = re.compile(r'\{\s*"(header|kvs|count|more)"')
+# These match the text between two entries, at the top level and in a list.
+_LINE_GAP = re.compile(rf"[ \t\r\n]*(?=\{{)(?!{_ETCD_RESPONSE.pattern})")
+_LIST_GAP = re.compile(r"[ \t\r\n]*,[ \t\r\n]*(?=\{)")
 
 
 class Entry(NamedTuple):
@@ -43,9 +46,17 @@ class Entry(NamedTuple):
 def json_field(name: str, data: bytes) -> dict[str, str]:
     """Return `{name: text}` if `data` is UTF-8 without NUL bytes, and otherwise `{name + "_base64": encoded}`."""
     if b"\0" not in data:
-        with contextlib.suppress(UnicodeDecodeError):
+        # `contextlib.suppress` would take longer than the rest of this function.
+        try:
             return {name: data.decode()}
+        except UnicodeDecodeError:
+            pass
     return {f"{name}_base64": base64.b64encode(data).decode()}
+
+
+def json_line(fields: Mapping[str, object]) -> str:
+    """Return `fields` as one line of JSON. The line is pure ASCII, so it is safe to print on a terminal."""
+    return _ENCODER.encode(fields)
 
 
 def format_line(key: bytes, value: bytes, lease: int) -> bytes:
@@ -54,7 +65,7 @@ def format_line(key: bytes, value: bytes, lease: int) -> bytes:
     The line is pure ASCII, so that neither a terminal nor PowerShell's `>` redirection can misinterpret it.
     """
     fields = json_field("key", key) | json_field("value", value) | ({"lease": f"{lease:x}"} if lease else {})
-    return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
+    return json_line(fields).encode() + b"\n"
 
 
 class KeyFile:
@@ -74,11 +85,12 @@ class KeyFile:
             self.warnings.add("the input is empty")
         while start := stream.peek():
             if start == "[":
-                yield from (self._entry(default_format=None) for _ in stream.items("[]"))
+                for _ in stream.items("[]"):
+                    yield from self._entries(_LIST_GAP, default_format=None)
             elif stream.is_at(_ETCD_RESPONSE):
                 yield from self._etcd_response()
             elif start == "{":
-                yield self._entry(default_format="raftkv")
+                yield from self._entries(_LINE_GAP, default_format="raftkv")
             else:
                 sources = "`raftkv export`, `etcdctl get -w json` or `consul kv export`"
                 raise BadInput(stream.line, f"begins with {start!r}, but expected JSON from {sources}")
@@ -111,7 +123,7 @@ class KeyFile:
             if name == "kvs":
                 for _ in stream.items("[]"):
                     has_keys = True
-                    yield self._entry(default_format="etcd")
+                    yield from self._entries(_LIST_GAP, default_format="etcd")
             elif name in ("header", "count", "more"):
                 fields[name] = stream.value()
             else:
@@ -122,9 +134,13 @@ class KeyFile:
         if fields.get("more"):
             self.warnings.add("the file has only some of the keys that matched, because `etcdctl get` had a --limit")
 
-    def _entry(self, default_format: str | None) -> Entry:
-        line = self._stream.line
-        fields = self._stream.value()
+    def _entries(self, gap: re.Pattern[str], default_format: str | None) -> Iterator[Entry]:
+        """Yield the next entry, and those that follow it in the stream's buffer, each after a `gap`."""
+        yield self._entry(self._stream.line, self._stream.value(), default_format)
+        for line, fields in self._stream.ready_values(gap):
+            yield self._entry(line, fields, default_format)
+
+    def _entry(self, line: int, fields: object, default_format: str | None) -> Entry:
         try:
             if not isinstance(fields, dict):
                 raise ValueError("expected an object with a key and a value")
@@ -133,12 +149,13 @@ class KeyFile:
             file_format = self._format or _format_of(fields) or default_format
             if file_format is None:
                 raise ValueError("pass --format consul if the values in this list are base64, or else --format raftkv")
-            if unknown := fields.keys() - _FIELDS[file_format]:
+            if not _FIELDS[file_format].issuperset(fields):
+                unknown = fields.keys() - _FIELDS[file_format]
                 expected = ", ".join(sorted(_FIELDS[file_format]))
                 raise ValueError(f"unknown field {excerpt(min(unknown))!r}; expected {expected}")
             if file_format == "raftkv":
-                key = _text_or_base64(fields, "key")
-                value = _text_or_base64(fields, "value")
+                key = _text_or_base64(fields, "key", "key_base64")
+                value = _text_or_base64(fields, "value", "value_base64")
             elif file_format == "etcd":
                 key = _base64(fields, "key")
                 value = _base64(fields, "value") if "value" in fields else b""
@@ -153,7 +170,7 @@ class KeyFile:
             raise BadInput(line, str(error)) from None
         if fields.get("flags"):
             self.warnings.add("some keys have Consul flags, which are not imported")
-        return Entry(line, key, value, is_leased=fields.get("lease") not in (None, 0, "0", ""))
+        return Entry(line, key, value, fields.get("lease") not in (None, 0, "0", ""))
 
 
 def _format_of(fields: dict[str, Any]) -> str | None:
@@ -162,12 +179,12 @@ def _format_of(fields: dict[str, Any]) -> str | None:
     return "etcd" if "mod_revision" in fields or "create_revision" in fields else None
 
 
-def _text_or_base64(fields: dict[str, Any], name: str) -> bytes:
-    if f"{name}_base64" not in fields:
+def _text_or_base64(fields: dict[str, Any], name: str, base64_name: str) -> bytes:
+    if base64_name not in fields:
         return _text(fields, name)
     if name in fields:
-        raise ValueError(f"has both {name!r} and '{name}_base64'")
-    return _base64(fields, f"{name}_base64")
+        raise ValueError(f"has both {name!r} and {base64_name!r}")
+    return _base64(fields, base64_name)
 
 
 def _text(fields: dict[str, Any], name: str) -> bytes:

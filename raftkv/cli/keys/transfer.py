@@ -209,6 +209,8 @@ def _selected(key_file: KeyFile, importer: Importer, options: dict[str, Any]) ->
             # Skip a leased key, because an imported key has no lease. An imported lock key would hold its lock forever.
             importer.counts.skipped += 1
             key_file.warnings.add("keys that had a lease are skipped; --with-leased imports them as permanent keys")
+        elif new_prefix == prefix:
+            yield entry
         elif key := new_prefix + entry.key[len(prefix) :]:
             yield entry._replace(key=key)
         else:

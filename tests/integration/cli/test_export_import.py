@@ -182,6 +182,47 @@ def test_a_bad_last_line_is_named_before_anything_is_written(store: KeyCommands)
     assert store.revision() == revision
 
 
+def test_the_check_of_many_keys_needs_no_operation_for_each(
+    store: KeyCommands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = lines(numbered("k", 1280))
+    requests: list[Any] = []
+    before_calls(monkeypatch, requests.append)
+    for counts in (b"1,280 created, 0 changed, 0 unchanged\n", b"0 created, 0 changed, 1,280 unchanged\n"):
+        requests.clear()
+        assert store.run("import", stdin=file)[0] == counts
+        checks = [request for request in requests if not is_write(request)]
+        assert len(checks) <= 15
+        assert not any(getattr(request, "success", ()) for request in checks)
+
+
+@pytest.mark.parametrize("others", [0, 1, 300])
+def test_other_keys_among_the_imported_ones_are_neither_counted_nor_changed(store: KeyCommands, others: int) -> None:
+    """The check reads and rehearses whole ranges, which also hold these other keys."""
+    pairs = numbered("k", 400)
+    foreign = {key + b"/other": b"theirs" for key in list(pairs)[::-1][1 : 1 + others]}
+    same = dict(list(pairs.items())[::4])
+    different = dict.fromkeys(list(pairs)[1::8], b"old")
+    store.fill(foreign | same | different)
+    revision = store.revision()
+    out, _ = store.run("import", "--dry-run", stdin=lines(pairs))
+    assert out == b"dry run: would be 250 created, 50 changed, 100 unchanged\n"
+    assert store.revision() == revision
+    store.run("import", stdin=lines(dict(reversed(pairs.items()))))
+    assert store.content() == foreign | pairs
+
+
+def test_a_key_that_is_too_long_is_found_among_many_before_anything_is_written(tmp_path: Path) -> None:
+    with (
+        running_cluster("raftkv", tmp_path, 1, arguments=("--max-key-bytes", "100")) as cluster,
+        Client(cluster.endpoints, timeout=30) as client,
+    ):
+        store = KeyCommands(cluster, client)
+        error = store.run("import", stdin=lines(numbered("k", 500) | {b"k0300" + b"x" * 100: b""}), code=1)[1]
+        assert "line 501: key 'k0300x" in error
+        assert not store.content()
+
+
 def test_the_largest_values_are_imported(store: KeyCommands) -> None:
     # A put adds 7 bytes to a value under a one-byte key, and etcd adds a header of its own.
     size = REQUEST_BYTES_MAX - (7 if store.cluster.kind == "raftkv" else 30)
@@ -222,7 +263,15 @@ def test_a_user_with_rights_to_one_prefix(kind: str, tmp_path: Path) -> None:
             error = store.run("import", stdin=lines(pairs | {key: b""}), code=1)[1]
             assert f"line 151: key '{key.decode()}'" in error
             assert not store.content()
-        store.run("import", stdin=lines(pairs))
+        # A read-only key is found too if it lies in the middle of many keys that the user may write.
+        root.auth.grant_permission("web", "readwrite", "tools/", prefix=True)
+        tools = numbered("tools/", 300)
+        error = store.run("import", stdin=lines(pairs | tools | {b"stock/1": b""}), code=1)[1]
+        assert "line 451: key 'stock/1'" in error
+        assert not store.content()
+        # The user needs no rights to the range between the two prefixes.
+        store.run("import", stdin=lines(pairs | tools))
+        assert store.content() == pairs | tools
         assert store.run("export", "shop/")[0].count(b"\n") == store.run("ls", "shop")[0].count(b"\n") == 150
         assert "name a folder" in store.run("ls", code=1)[1]
 

@@ -103,6 +103,20 @@ def test_a_bad_line_is_named(bad: bytes, problem: str) -> None:
         read(GOOD.replace(b"\n", b"\r\n") * 40 + bad)
 
 
+@pytest.mark.parametrize("chunk_bytes", [37, 1000, 1 << 18])
+@pytest.mark.parametrize("indent", [None, 1])
+@pytest.mark.parametrize("is_list", [False, True])
+def test_each_entry_knows_its_line(
+    monkeypatch: pytest.MonkeyPatch, chunk_bytes: int, indent: int | None, is_list: bool
+) -> None:
+    """Entries that are in the buffer already take a faster path than those that span two chunks."""
+    monkeypatch.setattr(json_stream, "CHUNK_BYTES", chunk_bytes)
+    entries = [json.dumps({"key": f"k{n}", "flags": 0, "value": ""}, indent=indent) + "\n" * (n % 3) for n in range(99)]
+    text = f"[{','.join(entries)}]" if is_list else "".join(entries)
+    expected = [(1 + text.count("\n", 0, text.index(entry)), b"k%d" % n) for n, entry in enumerate(entries)]
+    assert [(entry.line, entry.key) for entry in KeyFile(io.BytesIO(text.encode()))] == expected
+
+
 def test_a_format_settles_what_is_ambiguous() -> None:
     """With --format, input is accepted that could be text or base64, or whose values may have been left out."""
     assert read(b'[{"key":"b","value":"YWJj"}]', "consul") == [(b"b", b"abc")]
