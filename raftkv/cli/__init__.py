@@ -170,6 +170,7 @@ def cli() -> None:
 def main(arguments: list[str] | None = None) -> NoReturn:
     """Run the CLI and exit with its code."""
     standard_streams.reopen_closed_streams()
+    standard_streams.complete_partial_writes()
     standard_streams.adapt_to_windows()
     standard_streams.allow_any_file_name()
     # Keep the SDK's log messages off stderr. A command reports its own errors, in one line.

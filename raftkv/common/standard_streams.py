@@ -47,6 +47,17 @@ def reopen_closed_streams() -> None:
             setattr(sys, f"__{name}__", stream)
 
 
+def complete_partial_writes() -> None:
+    """Give stdout a buffer if PYTHONUNBUFFERED has taken it away. Each line is still written at once.
+
+    A pipe accepts only a part of a large write if the process is suspended meanwhile, as by Ctrl-Z. A buffer then
+    writes the rest, whereas an unbuffered stream drops it.
+    """
+    stream = sys.stdout
+    if stream is sys.__stdout__ and isinstance(stream.buffer, io.FileIO):
+        sys.stdout = open(1, "w", buffering=1, encoding=stream.encoding, errors=stream.errors, closefd=False)  # noqa: SIM115
+
+
 def allow_any_file_name() -> None:
     """Let stdout print a file name that is not valid in the locale's encoding, as the bytes that it consists of.
 

@@ -181,7 +181,7 @@ def _time_to_live_text(response: lease_pb2.LeaseTimeToLiveResponse, *, keys: boo
         return b"lease %016x already expired" % response.ID
     text = b"lease %016x granted with TTL(%ds), remaining(%ds)" % (response.ID, response.grantedTTL, response.TTL)
     if keys:
-        text += b", attached keys([%s])" % b" ".join(output.shown(key, hex_=hex_) for key in response.keys)
+        text += b", attached keys([%s])" % b" ".join(output.all_shown(response.keys, hex_=hex_))
     return text
 
 

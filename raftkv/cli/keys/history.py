@@ -45,7 +45,7 @@ def history(settings: Settings, key: str, **options: Any) -> None:
     print_answer(
         settings.output,
         simple=output.plain_table(columns, rows, right_aligned=(0, 2)) if rows else [],
-        json=_as_json(changes),
+        json=_as_json(changes) if settings.output == "json" else None,
         table=(columns, rows),
     )
     if changes.more:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -89,7 +88,7 @@ def _list(client: Client, name: bytes, recursive: bool) -> Iterator[list[Name]]:
 
 
 def _print(settings: Settings, pages: Iterator[list[Name]]) -> None:
-    from raftkv.cli.keys.key_file import json_field
+    from raftkv.cli.keys.key_file import json_field, json_line
 
     def text(name: bytes) -> str:
         return output.escaped(output.maybe_hex_escaped(name, hex_=settings.hex))
@@ -98,11 +97,9 @@ def _print(settings: Settings, pages: Iterator[list[Name]]) -> None:
         rows = ((text(name), kind) for page in pages for kind, name in page)
         print_answer("table", simple=[], json=None, table=(("NAME", "KIND"), rows))
     elif settings.output == "json":
-        for kind, name in itertools.chain.from_iterable(pages):
-            # `json.dumps` produces ASCII, which is safe to print on a terminal.
-            click.echo(json.dumps(json_field(kind, name), separators=(",", ":")))
+        for page in pages:
+            output.print_lines(json_line(json_field(kind, name)) for kind, name in page)
     else:
         is_escaped = settings.hex or sys.stdout.isatty()
-        for page in filter(None, pages):
-            lines = "\n".join(text(name) for _, name in page) if is_escaped else b"\n".join(name for _, name in page)
-            print_answer("simple", simple=[lines], json=None)
+        for page in pages:
+            output.print_lines(text(name) if is_escaped else name for _, name in page)

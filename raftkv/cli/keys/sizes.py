@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Iterator
 
 import click
 
 from raftkv._pb.usage_pb2 import KeyUsage, SizesRequest, SizesResponse
 from raftkv.cli.common.options import Settings
-from raftkv.cli.keys.key_file import json_field
+from raftkv.cli.keys.key_file import json_field, json_line
 from raftkv.cli.printing import output
 from raftkv.client import Client, PermissionDenied, RaftkvError
 from raftkv.client.for_cli import Method, RoutingPurpose, prefix_end
@@ -27,18 +26,23 @@ def print_sizes(settings: Settings, client: Client, name: bytes, recursive: bool
     prefix = name if not name or name.endswith(b"/") else name + b"/"
     total = KeyUsage()
     table = []
-    for row in _rows(client, name, prefix, recursive):
+
+    def as_json(row: KeyUsage) -> str:
+        kind = "folder" if not recursive and b"/" in row.name[len(prefix) :] else "key"
+        numbers = {"keys": row.keys, "bytes": row.current_bytes, "history_bytes": row.history_bytes}
+        return json_line(json_field(kind, row.name) | numbers)
+
+    for rows in _parts(client, name, prefix, recursive):
         if settings.output == "json":
-            kind = "folder" if not recursive and b"/" in row.name[len(prefix) :] else "key"
-            numbers = {"keys": row.keys, "bytes": row.current_bytes, "history_bytes": row.history_bytes}
-            click.echo(json.dumps(json_field(kind, row.name) | numbers, separators=(",", ":")))
+            output.print_lines(map(as_json, rows))
         elif settings.output == "table":
-            table.append(_cells(row, settings.hex))
+            table += [_cells(row, settings.hex) for row in rows]
         else:
             if not total.ByteSize():
                 click.echo(_line(_COLUMNS))
-            click.echo(_line(_cells(row, settings.hex)))
-        _add(total, row)
+            output.print_lines(_line(_cells(row, settings.hex)) for row in rows)
+        for row in rows:
+            _add(total, row)
     if settings.output == "table":
         click.echo(output.framed_table(_COLUMNS, table))
     elif settings.output != "json" and total.ByteSize():
@@ -46,21 +50,24 @@ def print_sizes(settings: Settings, client: Client, name: bytes, recursive: bool
     return bool(total.ByteSize())
 
 
-def _rows(client: Client, name: bytes, prefix: bytes, recursive: bool) -> Iterator[KeyUsage]:
+def _parts(client: Client, name: bytes, prefix: bytes, recursive: bool) -> Iterator[list[KeyUsage]]:
     folders_from = None if recursive else len(prefix)
-    row = None
-    for row in _scan(
+    rows = None
+    for rows in _scan(
         client, SizesRequest(key=prefix or b"\0", range_end=prefix_end(prefix), folders_from=folders_from)
     ):
-        yield row
-    if row is None and name != prefix:
+        yield rows
+    if rows is None and name != prefix:
         with contextlib.suppress(PermissionDenied):
             yield from _scan(client, SizesRequest(key=name))
 
 
-def _scan(client: Client, request: SizesRequest) -> Iterator[KeyUsage]:
-    """Yield one total for each key or folder. A large folder spans several responses, whose rows are added up."""
-    last = None
+def _scan(client: Client, request: SizesRequest) -> Iterator[list[KeyUsage]]:
+    """Yield the totals of the keys and folders that each response completes, if it completes any.
+
+    A large folder spans several responses, whose rows are added up.
+    """
+    rows: list[KeyUsage] = []
     while request.key:
         try:
             part = client.call(_SIZES, request, RoutingPurpose.READ)
@@ -69,15 +76,16 @@ def _scan(client: Client, request: SizesRequest) -> Iterator[KeyUsage]:
                 raise click.ClickException("--size needs raftkv's nodes; this server reports no sizes") from None
             raise
         for row in part.sizes:
-            if last is not None and last.name == row.name:
-                _add(row, last)
-            elif last is not None:
-                yield last
-            last = row
+            if rows and rows[-1].name == row.name:
+                _add(row, rows.pop())
+            rows.append(row)
+        if len(rows) > 1:
+            yield rows[:-1]
+            del rows[:-1]
         request.key = part.next_key
         request.change = part.next_change
-    if last is not None:
-        yield last
+    if rows:
+        yield rows
 
 
 def _add(total: KeyUsage, row: KeyUsage) -> None:

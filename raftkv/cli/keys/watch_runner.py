@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
 import click
@@ -104,7 +104,7 @@ def show(
     rows = (_table_row(event, settings.hex) for event in events)
     print_answer(
         settings.output,
-        simple=progress or [b"\n".join(_format_event(event, settings.hex) for event in events)],
+        simple=progress or _event_lines(events, settings.hex),
         json=_response_json(events, header),
         fields=itertools.chain(progress, fields.format_watch(header, events)),
         table=(("EVENT", "KEY", "VALUE", "REVISION", "BEFORE"), rows) if events else None,
@@ -125,11 +125,13 @@ def _response_json(
     }
 
 
-def _format_event(event: common_pb2.Event, hex_: bool) -> bytes:
-    """Format an event with one item per line: its type, any previous key and value, and the new key and value."""
-    kvs = [event.prev_kv, event.kv] if event.HasField("prev_kv") else [event.kv]
-    keys_and_values = [output.shown(part, hex_=hex_) for kv in kvs for part in (kv.key, kv.value)]
-    return b"\n".join([EVENT_TYPES[event.type].encode(), *keys_and_values])
+def _event_lines(events: Sequence[common_pb2.Event], hex_: bool) -> Iterator[bytes]:
+    """Yield for each event its type, any previous key and value, and the new key and value."""
+    kvs = [[event.prev_kv, event.kv] if event.HasField("prev_kv") else [event.kv] for event in events]
+    keys_and_values = output.kv_lines(itertools.chain.from_iterable(kvs), hex_=hex_)
+    for event, its_kvs in zip(events, kvs, strict=True):
+        yield EVENT_TYPES[event.type].encode()
+        yield from itertools.islice(keys_and_values, 2 * len(its_kvs))
 
 
 def _table_row(event: common_pb2.Event, hex_: bool) -> tuple[str, ...]:

@@ -457,8 +457,12 @@ def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool)
         raise ClusterNotRunning(directory)
     if node not in layout.names:
         raise UnknownNode(node, layout.names)
-    for line in tail(layout.log(node), lines, follow):
-        click.echo(line if raw else format_log_line(line))
+    texts = (line if raw else format_log_line(line) for line in tail(layout.log(node), lines, follow))
+    if follow:
+        for text in texts:
+            click.echo(text)
+    else:
+        output.print_lines(texts)
 
 
 def format_log_line(line: str) -> str:

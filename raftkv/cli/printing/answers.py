@@ -11,7 +11,7 @@ import click
 
 from raftkv.cli.common.options import Settings
 from raftkv.cli.printing import output
-from raftkv.cli.printing.fields import format_header, print_lines, quoted
+from raftkv.cli.printing.fields import format_header, quoted
 
 Cell = str | bytes | int
 
@@ -29,21 +29,21 @@ def print_answer(
     Only the argument for the selected format is iterated, so long outputs should be passed as generators.
 
     Args:
-        simple: the lines, or a function that prints them.
+        simple: the lines, which are printed in blocks, or a function that prints them.
         json: a protobuf message, or plain data that may contain messages.
         fields: etcdctl's `"Name" : value` lines.
     """
     if output_format == "json":
         output.print_json(json)
     elif output_format == "fields" and fields is not None:
-        print_lines(fields)
+        # The fields are UTF-8 in every locale, as etcdctl's are.
+        output.print_lines(map(str.encode, fields))
     elif output_format == "table" and table is not None:
         click.echo(output.framed_table(*table))
     elif callable(simple):
         simple()
     else:
-        for line in simple:
-            click.echo(line)
+        output.print_lines(simple)
 
 
 def is_read_by_person(settings: Settings) -> bool:
@@ -71,7 +71,7 @@ def print_response(
     cells = ([_format_table_cell(cell, settings.hex) for cell in row] for row in rows)
     print_answer(
         settings.output,
-        simple=(output.shown(line.encode(errors="surrogateescape"), hex_=False, keep="\t") for line in lines),
+        simple=output.all_shown((line.encode(errors="surrogateescape") for line in lines), hex_=False, keep="\t"),
         json=response,
         fields=[*format_header(response.header), *field_lines],
         table=(titles, cells) if columns else None,

@@ -1,14 +1,12 @@
 """Implements etcdctl's `fields` output format, which prints one `"Name" : value` line per response field.
 
-The `format_*` functions yield lines, and `print_lines` prints them.
+The `format_*` functions yield lines.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
-
-import click
 
 if TYPE_CHECKING:
     from raftkv._pb import cluster_pb2, common_pb2, kv_pb2, lease_pb2, maintenance_pb2
@@ -20,6 +18,8 @@ _SHORT_ESCAPES = {7: r"\a", 8: r"\b", 9: r"\t", 10: r"\n", 11: r"\v", 12: r"\f",
 def quoted(value: bytes | str) -> str:
     """Quote a value like Go's %q: keep printable UTF-8 and escape everything else."""
     text = value if isinstance(value, str) else value.decode("utf-8", "surrogateescape")
+    if text.isprintable():
+        return '"' + text.replace("\\", r"\\").replace('"', r"\"") + '"'
     return '"' + "".join(map(_escaped, text)) + '"'
 
 
@@ -36,11 +36,6 @@ def _escaped(character: str) -> str:
     if code < 0x20 or code == 0x7F:
         return f"\\x{code:02x}"
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
-
-
-def print_lines(lines: Iterable[str]) -> None:
-    """Print the lines with a single write."""
-    click.echo("".join(line + "\n" for line in lines).encode(), nl=False)
 
 
 def _line(name: str, value: object) -> str:
@@ -60,12 +55,13 @@ def format_header(response_header: common_pb2.ResponseHeader) -> Iterator[str]:
 
 def format_key_value(kv: common_pb2.KeyValue, prefix: str = "") -> Iterator[str]:
     """Format a key-value pair, prepending `prefix` to each field name."""
-    yield _line(f"{prefix}Key", quoted(kv.key))
-    yield _line(f"{prefix}CreateRevision", kv.create_revision)
-    yield _line(f"{prefix}ModRevision", kv.mod_revision)
-    yield _line(f"{prefix}Version", kv.version)
-    yield _line(f"{prefix}Value", quoted(kv.value))
-    yield _line(f"{prefix}Lease", kv.lease)
+    # A range may have millions of these lines, so they are formatted without a call of `_line`.
+    yield f'"{prefix}Key" : {quoted(kv.key)}'
+    yield f'"{prefix}CreateRevision" : {kv.create_revision}'
+    yield f'"{prefix}ModRevision" : {kv.mod_revision}'
+    yield f'"{prefix}Version" : {kv.version}'
+    yield f'"{prefix}Value" : {quoted(kv.value)}'
+    yield f'"{prefix}Lease" : {kv.lease}'
 
 
 def format_put(response: kv_pb2.PutResponse) -> Iterator[str]:

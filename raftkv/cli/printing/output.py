@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import base64
+import binascii
+import functools
 import json
 import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import click
 
 if TYPE_CHECKING:
+    from google.protobuf.descriptor import FieldDescriptor
     from google.protobuf.message import Message
 
     from raftkv._pb import kv_pb2
@@ -22,6 +27,8 @@ Table = tuple[Sequence[str], Iterable[Sequence[str]]]
 
 # Protobuf fields numbered 100 and above are raftkv extensions. JSON output omits them in order to match etcdctl.
 _FIRST_EXTENSION_FIELD = 100
+# `print_lines` writes once it has this much, which is what a pipe holds on Linux.
+_BLOCK_BYTES = 64 << 10
 
 # Node role or state -> colour. "silent" means that the node is running but does not respond.
 COLOURS = {"leader": "green", "exited": "red", "silent": "red", "paused": "yellow", "no leader": "yellow"}
@@ -37,6 +44,28 @@ def style(text: str, **styles: Any) -> str:
     return click.style(text, **styles) if has_colours() else text
 
 
+def print_lines(lines: Iterable[str | bytes]) -> None:
+    """Print the lines in blocks, because each write costs more than formatting a line.
+
+    All lines have been flushed when this function returns, or when it passes on an error from `lines`. A command that
+    waits between its lines must call it once for each group of lines that is ready.
+    """
+    # click treats text and bytes differently, so a block has only one kind.
+    for kind, run in groupby(lines, type):
+        newline: Any = b"\n" if kind is bytes else "\n"
+        block = []
+        size = 0
+        try:
+            for line in run:
+                block.append(line)
+                if (size := size + len(line) + 1) >= _BLOCK_BYTES:
+                    text, block, size = newline.join(block), [], 0
+                    click.echo(text)
+        finally:
+            if block:
+                click.echo(newline.join(block))
+
+
 # ---- json ----
 
 
@@ -48,19 +77,26 @@ def as_json(message: Message) -> dict[str, Any]:
     """
     fields: dict[str, Any] = {}
     for field, value in message.ListFields():
-        if field.number >= _FIRST_EXTENSION_FIELD:
-            continue
-        oneof = field.containing_oneof
-        if oneof is not None:
-            fields[_go_name(oneof.name)] = {_go_name(field.name): _json_value(value)}
-        else:
-            fields[field.name] = _json_value(value)
+        name, oneof_name = _json_names(field)
+        if oneof_name:
+            fields[oneof_name] = {name: _json_value(value)}
+        elif name:
+            fields[name] = value if type(value) is int else _json_value(value)
     return fields
+
+
+@functools.cache
+def _json_names(field: FieldDescriptor) -> tuple[str, str]:
+    """Return the JSON name of a field, which is "" if it is omitted, and that of its oneof, which is "" for none."""
+    if field.number >= _FIRST_EXTENSION_FIELD:
+        return "", ""
+    oneof = field.containing_oneof
+    return (field.name, "") if oneof is None else (_go_name(field.name), _go_name(oneof.name))
 
 
 def _json_value(value: Any) -> Any:
     if isinstance(value, bytes):
-        return base64.b64encode(value).decode()
+        return binascii.b2a_base64(value, newline=False).decode()
     if isinstance(value, (str, int, float)):
         return value
     if hasattr(value, "ListFields"):
@@ -96,17 +132,14 @@ def print_json(value: Any) -> None:
 def framed_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a table like etcdctl's: framed, with centred column names and right-aligned cells."""
     body_rows = [list(row) for row in rows]
-    widths = [max(len(cell) for cell in column) for column in zip(column_names, *body_rows, strict=True)]
+    widths = [max(map(len, column)) for column in zip(column_names, *body_rows, strict=True)]
     border = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     table = [
         border,
         "|" + "|".join(f" {_centred(cell, width)} " for cell, width in zip(column_names, widths, strict=True)) + "|",
         border,
     ]
-    table += [
-        "|" + "|".join(f" {cell.rjust(width)} " for cell, width in zip(row, widths, strict=True)) + "|"
-        for row in body_rows
-    ]
+    table += [f"| {' | '.join(map(str.rjust, row, widths, strict=True))} |" for row in body_rows]
     return "\n".join([*table, border])
 
 
@@ -121,13 +154,17 @@ def plain_table(
 ) -> list[str]:
     """Return the lines of a borderless table. Cells may be coloured. `right_aligned` lists column indexes."""
     lines = [list(column_names), *(list(row) for row in rows)]
-    widths = [max(len(click.unstyle(line[i])) for line in lines) for i in range(len(column_names))]
+    widths = [max(_visible_length(line[i]) for line in lines) for i in range(len(column_names))]
 
     def pad(i: int, cell: str) -> str:
-        padding = " " * (widths[i] - len(click.unstyle(cell)))
+        padding = " " * (widths[i] - _visible_length(cell))
         return padding + cell if i in right_aligned else cell + padding
 
     return ["  ".join(pad(i, cell) for i, cell in enumerate(line)).rstrip() for line in lines]
+
+
+def _visible_length(cell: str) -> int:
+    return len(click.unstyle(cell) if "\x1b" in cell else cell)
 
 
 def format_size(count: int | None) -> str:
@@ -147,7 +184,7 @@ def format_size(count: int | None) -> str:
 
 def maybe_hex_escaped(value: bytes, *, hex_: bool) -> bytes:
     """Return `value` for display. With `hex_`, escape each byte as \\xNN, as etcdctl does."""
-    return b"".join(b"\\x%02x" % byte for byte in value) if hex_ else value
+    return (b" " + binascii.hexlify(value, b" ")).replace(b" ", b"\\x") if hex_ and value else value
 
 
 def shown(value: bytes, *, hex_: bool, keep: str = "") -> bytes:
@@ -156,17 +193,22 @@ def shown(value: bytes, *, hex_: bool, keep: str = "") -> bytes:
     With `hex_`, every byte is escaped. Otherwise, a pipe or file gets the raw bytes. For a terminal, which would
     interpret control characters, the unprintable characters that are not in `keep` are escaped.
     """
-    if hex_ or not sys.stdout.isatty():
-        return maybe_hex_escaped(value, hex_=hex_)
-    return escaped(value, keep=keep).encode()
+    return next(all_shown([value], hex_=hex_, keep=keep))
+
+
+def all_shown(values: Iterable[bytes], *, hex_: bool, keep: str = "") -> Iterator[bytes]:
+    """Apply `shown` to each value. This asks only once whether stdout is a terminal, which takes a system call."""
+    if hex_:
+        return (maybe_hex_escaped(value, hex_=True) for value in values)
+    if sys.stdout.isatty():
+        return (escaped(value, keep=keep).encode() for value in values)
+    return iter(values)
 
 
 def kv_lines(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool, value_only: bool = False) -> Iterator[bytes]:
-    """Yield the lines of the simple output for `kvs`: each key, unless `value_only` is set, and then its value."""
-    for kv in kvs:
-        if not value_only:
-            yield shown(kv.key, hex_=hex_)
-        yield shown(kv.value, hex_=hex_)
+    """Return the lines of the simple output for `kvs`: each key, unless `value_only` is set, and then its value."""
+    parts = map(attrgetter("value"), kvs) if value_only else chain.from_iterable(map(attrgetter("key", "value"), kvs))
+    return all_shown(parts, hex_=hex_)
 
 
 def put_lines(response: kv_pb2.PutResponse, *, hex_: bool) -> Iterator[str | bytes]:

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
+import os
+import signal
+import subprocess
+import sys
 import time
+from collections.abc import Buffer, Iterator
 from itertools import islice
 from pathlib import Path
 
@@ -13,7 +20,8 @@ from raftkv.cli.common.ranges import parse_key_range
 from raftkv.cli.local import cluster_upgrade
 from raftkv.cli.local.cluster import format_log_line, status_table_lines
 from raftkv.cli.printing import output
-from raftkv.cli.printing.fields import quoted
+from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.printing.fields import format_get, quoted
 from raftkv.local.log_tail import tail
 from raftkv.local.status import NodeRow
 
@@ -91,6 +99,8 @@ def test_ranges() -> None:
 def test_hex_is_etcdctls() -> None:
     assert output.maybe_hex_escaped(b"a\x00", hex_=True) == rb"\x61\x00"
     assert output.maybe_hex_escaped(b"a\x00", hex_=False) == b"a\x00"
+    assert output.maybe_hex_escaped(b" ", hex_=True) == rb"\x20"
+    assert output.maybe_hex_escaped(b"", hex_=True) == b""
 
 
 def test_the_node_table_shows_what_the_process_is() -> None:
@@ -142,3 +152,70 @@ def test_log_lines_are_made_readable_and_others_left_alone() -> None:
     assert format_log_line(line) == "2026-01-01T00:00:00Z info    became_leader node=n1 term=2"
     for other in ("Traceback (most recent call last):", "[1, 2]", '{"no": "event"}', ""):
         assert format_log_line(other) == other
+
+
+class RecordingOutput(io.BytesIO):
+    """Stands in for the file behind stdout, and counts the system calls that a real one would need."""
+
+    calls = 0
+
+    def write(self, data: Buffer, /) -> int:
+        self.calls += 1
+        return super().write(data)
+
+    def isatty(self) -> bool:
+        self.calls += 1
+        return False
+
+
+@pytest.mark.parametrize("output_format", ["simple", "json", "fields", "table"])
+def test_many_keys_are_printed_with_few_system_calls(output_format: str) -> None:
+    response = kv_pb2.RangeResponse()
+    for number in range(2000):
+        response.kvs.add(key=b"key%d" % number, value=b"v" * 100)
+    file = RecordingOutput()
+    with contextlib.redirect_stdout(io.TextIOWrapper(file, encoding="utf-8")):
+        print_answer(
+            output_format,
+            simple=output.kv_lines(response.kvs, hex_=False),
+            json=response,
+            fields=format_get(response),
+            table=output.kv_table(response.kvs, hex_=False),
+        )
+        assert len(file.getvalue()) > 200_000
+    assert file.calls < 40
+
+
+def test_text_and_bytes_keep_their_order_across_blocks(capsysbinary: pytest.CaptureFixture[bytes]) -> None:
+    output.print_lines(["", "text", b"\xff", b"x" * 70_000, b"", "\x1b[1mbold\x1b[0m", b"\x1b[1m"])
+    # Text loses its colours in a pipe, but bytes never change.
+    assert capsysbinary.readouterr().out == b"\ntext\n\xff\n" + b"x" * 70_000 + b"\n\nbold\n\x1b[1m\n"
+    output.print_lines([])
+    assert capsysbinary.readouterr().out == b""
+
+
+def test_the_lines_before_an_error_are_printed_before_it_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+    def lines() -> Iterator[str]:
+        yield "first"
+        raise OSError("no second line")
+
+    with pytest.raises(OSError, match="no second line"):
+        output.print_lines(lines())
+    assert capsys.readouterr().out == "first\n"
+
+
+@pytest.mark.slow
+def test_unbuffered_output_loses_nothing_if_the_command_is_suspended_in_a_write() -> None:
+    """The pipe is full when the signal arrives, so the write returns with only a part of its data written."""
+    program = (
+        "from raftkv.cli.printing import output; from raftkv.common import standard_streams\n"
+        "standard_streams.complete_partial_writes()\n"
+        "output.print_lines([bytes(2_000_000)])"
+    )
+    with subprocess.Popen([sys.executable, "-u", "-c", program], stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        first = process.stdout.read(1)
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        process.send_signal(signal.SIGCONT)
+        assert len(first + process.stdout.read()) == 2_000_001
