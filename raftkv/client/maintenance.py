@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
@@ -23,6 +22,9 @@ from raftkv.client.results import Alarm, HashKV, LostWrites, SavedSnapshot
 from raftkv.client.snapshot_check import DIGEST_BYTES as DIGEST_BYTES
 from raftkv.client.snapshot_check import SnapshotCheck
 from raftkv.client.snapshot_stream import SnapshotPart, stream_snapshot
+
+# `save_snapshot` collects this much for each write, because handing a write to a thread costs more than a small write.
+_WRITE_BYTES = 1 << 20
 
 
 class SnapshotDamaged(RaftkvError):
@@ -163,27 +165,26 @@ class Maintenance:
 
         Like etcd v3 `Snapshot`. A raftkv node sends its own format, which `raftkv snapshot export` converts.
         """
-        request = maintenance_pb2.SnapshotRequest(compact=compact, linearizable=not allow_stale)
-        addresses = () if endpoint is None else (endpoint,)
-        async with contextlib.aclosing(self._snapshot_parts(addresses, request, timeout, "allow_stale=True")) as parts:
+        async with self._open_snapshot(endpoint, timeout, compact, allow_stale, SnapshotCheck()) as parts:
             async for part in parts:
                 yield part.blob
+
+    def _open_snapshot(
+        self, endpoint: str | None, timeout: TimeoutArg, compact: bool, allow_stale: bool, check: SnapshotCheck
+    ) -> contextlib.aclosing[AsyncGenerator[SnapshotPart]]:
+        request = maintenance_pb2.SnapshotRequest(compact=compact, linearizable=not allow_stale)
+        addresses = () if endpoint is None else (endpoint,)
+        parts = stream_snapshot(self._context, addresses, request, timeout, "allow_stale=True")
+        return contextlib.aclosing(_verified(parts, check))
 
     async def _snapshot_parts(
         self, addresses: Sequence[str], request: maintenance_pb2.SnapshotRequest, timeout: TimeoutArg, stale_option: str
     ) -> AsyncGenerator[SnapshotPart]:
         """Yield the parts from `stream_snapshot`, and then verify the snapshot."""
-        check = SnapshotCheck()
-        sender = None
-        async with contextlib.aclosing(
-            stream_snapshot(self._context, addresses, request, timeout, stale_option)
-        ) as parts:
-            async for part in parts:
-                sender = part.endpoint
+        parts = stream_snapshot(self._context, addresses, request, timeout, stale_option)
+        async with contextlib.aclosing(_verified(parts, SnapshotCheck())) as verified_parts:
+            async for part in verified_parts:
                 yield part
-                check.add(part.blob)
-        if fault := check.fault():
-            raise SnapshotDamaged(f"the snapshot {fault}", endpoint=sender, attempts=1)
 
     async def _confirm_snapshot(self, endpoint: str) -> None:
         """Tell the node that has sent a snapshot that the snapshot is safely stored."""
@@ -211,21 +212,33 @@ class Maintenance:
         final_path = Path(path)
         # The file has a temporary name until `finish` is called.
         file = await asyncio.to_thread(NewFile, final_path)
-        # This digest covers the whole file, including the checksum at its end.
-        digest = hashlib.sha256()
-        size_bytes = 0
+        check = SnapshotCheck()
+        unwritten = bytearray()
         try:
-            async for blob in self.snapshot(
-                endpoint=endpoint, timeout=timeout, compact=compact, allow_stale=allow_stale
-            ):
-                digest.update(blob)
-                size_bytes += len(blob)
-                await asyncio.to_thread(file.write, blob)
+            async with self._open_snapshot(endpoint, timeout, compact, allow_stale, check) as parts:
+                async for part in parts:
+                    unwritten += part.blob
+                    if len(unwritten) >= _WRITE_BYTES:
+                        await asyncio.to_thread(file.write, bytes(unwritten))
+                        unwritten.clear()
+            await asyncio.to_thread(file.write, bytes(unwritten))
             await asyncio.to_thread(file.finish)
         except BaseException:
             file.discard()
             raise
-        return SavedSnapshot(str(final_path), size_bytes, digest.hexdigest())
+        return SavedSnapshot(str(final_path), check.size_bytes, check.file_digest())
+
+
+async def _verified(parts: AsyncGenerator[SnapshotPart], check: SnapshotCheck) -> AsyncGenerator[SnapshotPart]:
+    """Yield the parts and pass them to `check`. At their end, raise `SnapshotDamaged` if the check has failed."""
+    sender = None
+    async with contextlib.aclosing(parts):
+        async for part in parts:
+            sender = part.endpoint
+            yield part
+            check.add(part.blob)
+    if fault := check.fault():
+        raise SnapshotDamaged(f"the snapshot {fault}", endpoint=sender, attempts=1)
 
 
 def _alarm_from_pb(alarm: maintenance_pb2.AlarmMember) -> Alarm:

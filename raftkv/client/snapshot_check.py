@@ -19,7 +19,7 @@ class SnapshotCheck:
     """Verifies the checksums of one snapshot. Pass the chunks to `add` in order, and then call `fault`."""
 
     def __init__(self) -> None:
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._digest = hashlib.sha256()
         self._head = b""
         # The last bytes received. They are not hashed yet, because they may be the two checksums.
@@ -27,11 +27,17 @@ class SnapshotCheck:
 
     def add(self, blob: bytes) -> None:
         """Process the next chunk of the snapshot."""
-        self._size_bytes += len(blob)
+        self.size_bytes += len(blob)
         self._head += blob[: _INDEX.stop - len(self._head)]
         unhashed = self._tail + blob
         self._digest.update(unhashed[: -2 * DIGEST_BYTES])
         self._tail = unhashed[-2 * DIGEST_BYTES :]
+
+    def file_digest(self) -> str:
+        """Return the SHA-256 of all chunks, including the checksums at their end, in hexadecimal."""
+        digest = self._digest.copy()
+        digest.update(self._tail)
+        return digest.hexdigest()
 
     def fault(self) -> str:
         """Return why the snapshot cannot be restored, or "" if it can. Call this after the last chunk."""
@@ -40,7 +46,7 @@ class SnapshotCheck:
         whole = self._digest.copy()
         whole.update(inner)
         if whole.digest() != outer:
-            return f"is damaged or incomplete: {self._size_bytes} bytes, checksum does not match"
+            return f"is damaged or incomplete: {self.size_bytes} bytes, checksum does not match"
         # Either half of the magic bytes "rkvSNAP1" identifies a raftkv snapshot. Otherwise, damage to these bytes would
         # make the snapshot look like one of etcd, and the checks below would be skipped.
         if self._head[:4] == b"rkvS" or self._head[4:8] == b"NAP1":

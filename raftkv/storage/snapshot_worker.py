@@ -41,7 +41,8 @@ WORK_S: Final = 0.0003
 """How long the process works between two pauses."""
 PAUSE_S: Final = 0.0001
 """The length of a pause, in which the worker gives up the CPU. Low priority alone is not enough: the node could still
-wait milliseconds for the worker's time slice to end."""
+wait milliseconds for the worker's time slice to end. While another processor is idle, the node runs there, and the
+worker does not pause."""
 BUSY_PAUSE_FACTOR: Final = 20
 """If a pause takes this many times longer than planned, the processors are overloaded. The next work period then lasts
 as long as that pause instead of WORK_S, so that the worker is not starved."""
@@ -80,13 +81,33 @@ def _exit_with_parent() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _pause(*_: object) -> None:
-    """Pause briefly, and schedule the next pause. This is the handler of SIGALRM."""
-    started_s = time.monotonic()
-    time.sleep(PAUSE_S)
-    paused_s = time.monotonic() - started_s
-    is_starved = paused_s > BUSY_PAUSE_FACTOR * PAUSE_S
-    signal.setitimer(signal.ITIMER_REAL, paused_s if is_starved else WORK_S)
+class Pauses:
+    """Makes the process pause regularly while the node might have to wait for its processor."""
+
+    def __init__(self, load_path: str = "/proc/loadavg") -> None:
+        self._processors = os.process_cpu_count() or 1
+        try:
+            self._load = os.open(load_path, os.O_RDONLY)
+        except OSError:
+            self._load = -1
+
+    def has_idle_processor(self) -> bool:
+        """Return whether the machine runs fewer tasks than this process has processors. Only Linux says so."""
+        try:
+            running, _ = os.pread(self._load, 128, 0).split()[3].split(b"/")
+            # This process is running, so 0 is a sandbox's placeholder.
+            return 0 < int(running) < self._processors
+        except OSError, ValueError, IndexError:
+            return False
+
+    def pause(self, *_: object) -> None:
+        """Pause briefly if need be, and schedule the next pause. This is the handler of SIGALRM."""
+        started_s = time.monotonic()
+        if not self.has_idle_processor():
+            time.sleep(PAUSE_S)
+        paused_s = time.monotonic() - started_s
+        is_starved = paused_s > BUSY_PAUSE_FACTOR * PAUSE_S
+        signal.setitimer(signal.ITIMER_REAL, paused_s if is_starved else WORK_S)
 
 
 def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None:
@@ -108,10 +129,11 @@ def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None
             return  # the parent has exited
         line += chunk
     threading.Thread(target=_exit_with_parent, daemon=True).start()
-    signal.signal(signal.SIGALRM, _pause)
+    pauses = Pauses()
+    signal.signal(signal.SIGALRM, pauses.pause)
     # Restart the system calls that SIGALRM interrupts, because LevelDB does not always do so.
     signal.siginterrupt(signal.SIGALRM, False)
-    _pause()
+    pauses.pause()
     try:
         result = tasks[sys.argv[1]](**json.loads(line))
     except Exception as error:  # noqa: BLE001

@@ -58,7 +58,9 @@ The error "etcdserver: no leader" already covers them.
 """
 
 BLOB_BYTES = 32 * 1024
-"""How much of a snapshot one message carries."""
+"""How much of a snapshot one message carries, as in etcd."""
+OWN_BLOB_BYTES = 256 * 1024
+"""The same for raftkv's SDK and CLI, which send no user agent. A message costs them more than its bytes."""
 
 
 class MaintenanceService:
@@ -255,8 +257,9 @@ class MaintenanceService:
                 # Check again, because the permission may have been revoked since the call began.
                 caller.check_root()
                 digest = hashlib.sha256()
+                blob_bytes = OWN_BLOB_BYTES if context.header("user-agent") is None else BLOB_BYTES
                 while backup.remaining_bytes:
-                    blob = await backup.read(BLOB_BYTES)
+                    blob = await backup.read(blob_bytes)
                     digest.update(blob)
                     yield self._blob_response(blob, backup.remaining_bytes)
         if request.will_confirm:

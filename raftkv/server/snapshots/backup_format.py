@@ -1,8 +1,10 @@
-"""Writes a backup, in raftkv's or etcd's format, directly to a stream, without a temporary file.
+"""Writes a backup, in raftkv's or etcd's format, to a stream.
 
-The state is read twice. The first pass only measures the backup, because the client is sent the size first, and because
-etcd's format begins with pages that describe the rest of the file. The stream consists of the backup's size (8 bytes)
-and then the backup, which lacks only its final SHA-256.
+The backup is measured and checked before its first byte is sent, because the client is sent the size first, can still
+turn to another node, and because etcd's format begins with pages that describe the rest of the file. A `Spool` keeps
+the measured bytes. If it has no room for them, the state is read a second time.
+
+The stream consists of the backup's size (8 bytes) and then the backup, which lacks only its final SHA-256.
 """
 
 from __future__ import annotations
@@ -13,13 +15,21 @@ from typing import Final
 from raftkv.raft.types import SnapshotMeta
 from raftkv.server.snapshots.checked import CheckedRecords
 from raftkv.server.snapshots.compacted import CompactedRecords
-from raftkv.server.snapshots.portable import plan_portable
-from raftkv.storage.snapshots.format import ByteCount, Records, write_snapshot
+from raftkv.server.snapshots.spool import Spool
+from raftkv.storage.snapshots.format import Records, write_snapshot
 
 SIZE: Final = struct.Struct(">Q")
 
 
-def write_backup(descriptor: int, state: Records, meta: SnapshotMeta, *, portable: bool, compact: bool = False) -> None:
+def write_backup(
+    descriptor: int,
+    state: Records,
+    meta: SnapshotMeta,
+    *,
+    portable: bool,
+    compact: bool = False,
+    spool: Spool | None = None,
+) -> None:
     """Write the size of a backup of `state`, and then the backup, to `descriptor`. The descriptor stays open.
 
     A `portable` backup is in etcd's format. A `compact` backup omits the earlier versions of keys.
@@ -30,12 +40,14 @@ def write_backup(descriptor: int, state: Records, meta: SnapshotMeta, *, portabl
     # A portable backup omits compacted records. If a storage fault had brought back such a record, etcd would treat it
     # as a live key.
     state = CompactedRecords(state) if compact else CheckedRecords(state, drops_compacted=portable)
+    spool = spool or Spool()
+    if portable:
+        # This import is lazy, because a worker process would load the code for etcd's format for every backup.
+        from raftkv.server.snapshots.portable import plan_portable
+
+        size_bytes, write = plan_portable(state, meta, spool)
+    else:
+        _, size_bytes, write = spool.measure(lambda file: write_snapshot(file, state, meta))
     with open(descriptor, "wb", buffering=256 << 10, closefd=False) as stream:
-        if portable:
-            size_bytes, write = plan_portable(state, meta)
-            stream.write(SIZE.pack(size_bytes))
-            write(stream)
-        else:
-            write_snapshot(count := ByteCount(), state, meta)
-            stream.write(SIZE.pack(count.size_bytes))
-            write_snapshot(stream, state, meta)
+        stream.write(SIZE.pack(size_bytes))
+        write(stream)

@@ -2,15 +2,19 @@
 
 A *producer* writes the backup into a socket pair, and the event loop reads from the other end at the client's pace. The
 producer is a worker process if the disk has enough free space for a copy of the state to read from, and a thread
-otherwise.
+otherwise. If the disk has plenty of space, the worker also gets a temporary file, which saves it a second pass over the
+state.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
-from collections.abc import AsyncIterator, Callable
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -29,10 +33,12 @@ from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import NewExecutor, Spawn
 from raftkv.state.integrity.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed
+from raftkv.storage.snapshots.large_files import close_gradually
 
 # A worker process reads from a temporary copy of the state. The copy is named like an unfinished state directory, so
 # that the next start removes it after a crash.
 _COPY_NAME: Final = "state-0000.tmp"
+_BUFFER_BYTES: Final = 256 << 10
 _UNSOUND: Final = "this node's data is damaged or differs; save the backup from another node, and run `raftkv doctor`"
 
 
@@ -184,7 +190,7 @@ class Backups:
         task = self._spawn(produce(), "backup")
         task.add_done_callback(on_ended)
         stack.callback(task.cancel)
-        reader, writer = await asyncio.open_unix_connection(sock=ours)
+        reader, writer = await asyncio.open_unix_connection(sock=ours, limit=_BUFFER_BYTES)
         stack.callback(writer.close)
         self._streams.append(stream := BackupStream(reader, outcome))
         stack.callback(self._streams.remove, stream)
@@ -194,17 +200,20 @@ class Backups:
     async def _produce_in_worker(self, output: socket.socket, portable: bool, compact: bool) -> None:
         storage = self._storage
         worker = WorkerProcess()
+        spool_bytes = _spool_bytes(storage)
         self._has_worker = True
         try:
             async with (
-                storage.budget.reserve("this attempt at a backup", copy_bytes(storage)),
+                storage.budget.reserve("this attempt at a backup", copy_bytes(storage) + spool_bytes),
                 copy_of_state(storage, _COPY_NAME) as (copy, version_record),
             ):
                 meta = current_meta(storage, self._raft)
-                await self._in_own_thread(
-                    worker.cancel,
-                    lambda: worker.write_backup(copy, version_record, output.fileno(), meta, portable, compact),
-                )
+
+                def write() -> None:
+                    with _spool_file(storage.directory, spool_bytes) as spool:
+                        worker.write_backup(copy, version_record, output.fileno(), meta, portable, compact, spool)
+
+                await self._in_own_thread(worker.cancel, write)
         finally:
             self._has_worker = False
 
@@ -245,3 +254,28 @@ class Backups:
             # `stop` is expected to make the thread fail. Retrieve the exception, so that asyncio does not log it.
             done.exception()
             raise
+
+
+def _spool_bytes(storage: NodeStorage) -> int:
+    """Return how much disk space a worker may use to keep the backup that it has measured."""
+    # A backup can be larger than the state's files, in which keys share their prefixes and no page is half empty.
+    wanted_bytes = 2 * (storage.state.size_bytes() - storage.state.replaced_bytes())
+    # The file only saves time, so it must leave room for other work, such as a snapshot for a follower.
+    return wanted_bytes if storage.budget.room() >= 2 * (copy_bytes(storage) + wanted_bytes) else 0
+
+
+@contextlib.contextmanager
+def _spool_file(directory: Path, bytes_max: int) -> Iterator[tuple[int, int] | None]:
+    """Yield the descriptor of a temporary file and `bytes_max`, or None if that is 0.
+
+    The file has no name, so it disappears even if the node is killed.
+    """
+    if not bytes_max:
+        yield None
+        return
+    with tempfile.TemporaryFile(dir=directory) as file:
+        descriptor = os.dup(file.fileno())
+    try:
+        yield descriptor, bytes_max
+    finally:
+        close_gradually(descriptor)

@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.raft.types import SnapshotMeta
+from raftkv.server.snapshots.spool import Spool
 from raftkv.state.backups.etcd_buckets import Entry, export_etcd, restore_records, strip_records
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.etcd.bolt import PAGE_BYTES, BoltPages, BoltReader, is_etcd_snapshot, open_etcd_snapshot
 from raftkv.storage.snapshots.backup import Backup, ShowProgress, open_backup
-from raftkv.storage.snapshots.format import ByteCount, Records, SnapshotParser, Writable, write_snapshot
+from raftkv.storage.snapshots.format import Records, SnapshotParser, Writable, write_snapshot
 
 MAGIC = b"rkvETCD1"
 _HEADER: Final = struct.Struct(">8sQ")
@@ -37,7 +38,7 @@ class _Stripped:
         return strip_records(self._state.iterate(start, stop))
 
 
-def plan_portable(state: Records, meta: SnapshotMeta) -> tuple[int, Callable[[Writable], None]]:
+def plan_portable(state: Records, meta: SnapshotMeta, spool: Spool) -> tuple[int, Callable[[Writable], object]]:
     """Return the size of a portable backup of `state`, and a function that writes the backup sequentially.
 
     Neither the size nor the written data includes the final SHA-256.
@@ -48,16 +49,17 @@ def plan_portable(state: Records, meta: SnapshotMeta) -> tuple[int, Callable[[Wr
         export_etcd(state.iterate(b"", None), pages.add_bucket)
         return pages.complete()
 
-    meta_pages = write_pages(pages := ByteCount())
-    write_snapshot(appendix := ByteCount(), _Stripped(state), meta)
+    pages = spool.measure(write_pages)
+    meta_pages = pages.result
+    appendix = spool.measure(lambda file: write_snapshot(file, _Stripped(state), meta))
     end = len(meta_pages) + pages.size_bytes + _HEADER.size + appendix.size_bytes
     padding = bytes(-end % PAGE_BYTES)
 
     def write(file: Writable) -> None:
         file.write(meta_pages)
-        write_pages(file)
+        pages.write(file)
         file.write(_HEADER.pack(MAGIC, appendix.size_bytes))
-        write_snapshot(file, _Stripped(state), meta)
+        appendix.write(file)
         file.write(padding)
 
     return end + len(padding), write

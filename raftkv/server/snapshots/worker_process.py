@@ -11,6 +11,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
@@ -98,14 +99,20 @@ class WorkerProcess:
         meta: SnapshotMeta,
         portable: bool,
         compact: bool = False,
+        spool: tuple[int, int] | None = None,
     ) -> None:
         """Run `backup_format.write_backup` on a copy of the database, in a worker process.
 
-        The arguments `copy`, `version_record` and `meta`, and the errors, are the same as for `write`.
+        The arguments `copy`, `version_record` and `meta`, and the errors, are the same as for `write`. `spool` has the
+        descriptor and the size limit of a file for a `Spool`.
         """
         arguments = _copy_arguments(copy, version_record, meta)
+        descriptors = [descriptor]
+        if spool is not None:
+            arguments["spool"] = spool
+            descriptors.append(spool[0])
         self._run(
-            "backup", _WRITER, (descriptor,), descriptor=descriptor, portable=portable, compact=compact, **arguments
+            "backup", _WRITER, descriptors, descriptor=descriptor, portable=portable, compact=compact, **arguments
         )
 
     def cancel(self) -> None:
@@ -114,7 +121,7 @@ class WorkerProcess:
         if self._process is not None:
             self._process.kill()
 
-    def _run(self, task: str, module: str, descriptors: tuple[int, ...] = (), /, **arguments: object) -> dict[str, Any]:
+    def _run(self, task: str, module: str, descriptors: Sequence[int] = (), /, **arguments: object) -> dict[str, Any]:
         """Run `task` in a new worker process that inherits `descriptors`, and return its result.
 
         The arguments and the result are passed as JSON.

@@ -9,7 +9,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from raftkv.server.snapshots.backup_format import write_backup
 from raftkv.server.snapshots.checked import CheckedRecords
+from raftkv.server.snapshots.spool import Spool
 from raftkv.storage import snapshot_worker
 from raftkv.storage.log.keys import unpack_meta
 from raftkv.storage.snapshots.files import write_file
@@ -22,13 +24,13 @@ def _write(path: str, meta: str, **copy: Any) -> dict[str, object]:
     return {"size": size, "digest": digest.hex()}
 
 
-def _backup(descriptor: int, portable: bool, compact: bool, meta: str, **copy: Any) -> dict[str, object]:
-    # This import is lazy, so that a worker that writes a snapshot does not spend time loading the code for etcd's
-    # format.
-    from raftkv.server.snapshots.backup_format import write_backup
-
+def _backup(
+    descriptor: int, portable: bool, compact: bool, meta: str, spool: tuple[int, int] = (-1, 0), **copy: Any
+) -> dict[str, object]:
+    """Write a backup to the stream `descriptor`. `spool` has the arguments of a `Spool`."""
+    snapshot_meta = unpack_meta(bytes.fromhex(meta))
     with snapshot_worker.open_copy(**copy) as state:
-        write_backup(descriptor, state, unpack_meta(bytes.fromhex(meta)), portable=portable, compact=compact)
+        write_backup(descriptor, state, snapshot_meta, portable=portable, compact=compact, spool=Spool(*spool))
     return {}
 
 

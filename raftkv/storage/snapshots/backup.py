@@ -11,7 +11,6 @@ whole file has been read.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -28,26 +27,21 @@ so progress reaches 100% at the end of the snapshot.
 """
 
 
-class _HashingReader:
-    """A file-like reader that hashes the data it returns, and stops before the backup's trailing SHA-256."""
+class _SnapshotReader:
+    """A file-like reader that shows its progress, and stops before the backup's trailing SHA-256."""
 
     def __init__(self, file: IO[bytes], size: int, show_progress: ShowProgress | None) -> None:
         self._file = file
         self._size = size
         self._show_progress = show_progress
         self._unread_bytes = max(0, size - DIGEST_BYTES)
-        self._digest = hashlib.sha256()
 
     def read(self, length: int, /) -> bytes:
         data = self._file.read(min(length, self._unread_bytes))
         self._unread_bytes -= len(data)
-        self._digest.update(data)
         if self._show_progress is not None:
             self._show_progress(self._size - self._unread_bytes, self._size)
         return data
-
-    def digest(self) -> bytes:
-        return self._digest.digest()
 
 
 class Backup:
@@ -59,9 +53,8 @@ class Backup:
         self.digest = b""
         """The SHA-256 that follows the snapshot; empty until an iteration has reached the end of the file."""
         self._file = file
-        self._snapshot_reader = _HashingReader(file, self.size, show_progress)
         with self._file_name_in_errors():
-            self._parser = SnapshotParser(self._snapshot_reader)
+            self._parser = SnapshotParser(_SnapshotReader(file, self.size, show_progress))
             # The snapshot is padded to a multiple of ALIGNMENT_BYTES, so the remainder must be the trailing SHA-256.
             if self.size % ALIGNMENT_BYTES != DIGEST_BYTES:
                 raise SnapshotFailed(
@@ -87,9 +80,9 @@ class Backup:
                     break
             yield block
         with self._file_name_in_errors():
-            if self._file.read(DIGEST_BYTES) != self._snapshot_reader.digest():
+            if self._file.read(DIGEST_BYTES) != self._parser.whole_digest:
                 raise SnapshotFailed("the checksum at the end of the backup does not match its content")
-        self.digest = self._snapshot_reader.digest()
+        self.digest = self._parser.whole_digest
 
     def preview(self) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yield the blocks from the start, without affecting the main iteration. The caller may stop early."""

@@ -75,15 +75,6 @@ class Writable(Protocol):
     def write(self, data: bytes, /) -> object: ...
 
 
-class ByteCount:
-    """A `Writable` that discards the data and only counts its bytes."""
-
-    size_bytes = 0
-
-    def write(self, data: bytes, /) -> None:
-        self.size_bytes += len(data)
-
-
 def write_snapshot(file: Writable, view: Records, meta: SnapshotMeta) -> bytes:
     """Write a snapshot of `view`, and return the snapshot's SHA-256."""
     digest = hashlib.sha256()
@@ -174,6 +165,8 @@ class SnapshotParser:
             raise SnapshotFailed(f"the snapshot's header is damaged: {error}") from error
         self.digest = b""
         """SHA-256 of the snapshot; empty until iteration has ended."""
+        self.whole_digest = b""
+        """The same, but including `digest`, with which the snapshot ends."""
         self.count = 0
         """The number of records read so far."""
 
@@ -210,6 +203,8 @@ class SnapshotParser:
         if self._file.read(1):
             raise SnapshotFailed("unexpected data after the end of the snapshot")
         self.digest = computed_digest
+        self._digest.update(stored_digest)
+        self.whole_digest = self._digest.digest()
 
     def _read_length(self, length_max: int) -> int:
         (length,) = _U32.unpack(self._read(_U32.size))

@@ -32,6 +32,7 @@ from raftkv.server.disk.long_reads import LONG_S
 from raftkv.server.errors import NoBackup, NoRoom
 from raftkv.server.snapshots.backups import Backups
 from raftkv.server.snapshots.portable import PortableBackup, open_any_backup
+from raftkv.server.snapshots.sources import copy_bytes
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.etcd import bolt
 from raftkv.storage.snapshots.format import write_snapshot
@@ -126,11 +127,13 @@ async def node(tmp_path):
     await eventually(lambda: files_and_pipes() <= descriptors)
 
 
-@pytest.fixture(params=["worker", "full disk", "no worker"])
+@pytest.fixture(params=["worker", "worker without a spool", "full disk", "no worker"])
 def producer(request, node, monkeypatch):
     """Choose who writes the backup: a worker, or a thread because the disk is full or no process can start."""
     if request.param == "full disk":
         node.free_bytes = 0
+    elif request.param == "worker without a spool":
+        node.free_bytes = RESERVE_BYTES + copy_bytes(node)
     elif request.param == "no worker":
         monkeypatch.setattr(sys, "executable", str(node.directory / "no-python"))
     return request.param
@@ -146,7 +149,7 @@ async def save(node, path, *, portable):
 @pytest.mark.parametrize("portable", [True, False])
 async def test_the_whole_state_comes_back_without_later_writes(node, producer, tmp_path, portable):
     async with node.backups.open(portable=portable) as stream:
-        assert node.files() == (["state-0000.tmp", "state-1"] if producer == "worker" else ["state-1"])
+        assert node.files() == (["state-0000.tmp", "state-1"] if producer.startswith("worker") else ["state-1"])
         node.state.write([(b"r\xff", b"later")], [node.content[-1][0]])
         (tmp_path / "backup").write_bytes(sealed(await stream.read(stream.remaining_bytes)))
     with open_any_backup(tmp_path / "backup") as backup:
@@ -156,6 +159,22 @@ async def test_the_whole_state_comes_back_without_later_writes(node, producer, t
         write_snapshot(plain := io.BytesIO(), node.state, META)
         # Even the portable format stores each value only once.
         assert backup.size < 1.5 * plain.tell()
+
+
+@pytest.mark.slow
+async def test_a_worker_spools_the_backup_only_within_reserved_space(node):
+    """The node holds the spool open, as a file without a name."""
+
+    def nameless_file_sizes():
+        statuses = []
+        for path in Path("/dev/fd").iterdir():
+            with contextlib.suppress(OSError):
+                statuses.append(os.fstat(int(path.name)))
+        return [each.st_size for each in statuses if stat.S_ISREG(each.st_mode) and not each.st_nlink]
+
+    async with node.backups.open(portable=False) as backup:
+        assert backup.remaining_bytes in nameless_file_sizes()
+        assert node.free_bytes - RESERVE_BYTES - node.budget.room() >= copy_bytes(node) + backup.remaining_bytes
 
 
 async def test_the_appendix_is_void_after_another_transaction(node, tmp_path):

@@ -17,6 +17,7 @@ from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.server.recovery.restore import RestoreConfig, RestoreFailed, export, inspect, restore
 from raftkv.server.snapshots import backup_format
 from raftkv.server.snapshots.portable import plan_portable
+from raftkv.server.snapshots.spool import Spool
 from raftkv.server.snapshots.worker_process import WorkerProcess
 from raftkv.state.integrity.consistency import StateInconsistent
 from raftkv.state.layout.keys import STATE_KEY
@@ -83,7 +84,7 @@ def test_an_earlier_backup_is_reported_and_mended_by_a_restore(tmp_path, stage, 
     store, meta = state_with(b"c", stage)
     file = tmp_path / "backup"
     if portable:
-        _, write_portable = plan_portable(store.view(), meta)
+        _, write_portable = plan_portable(store.view(), meta, Spool())
         saved(file, write_portable)
     else:
         write_backup(file, store.view(), meta)
