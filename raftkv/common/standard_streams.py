@@ -53,8 +53,8 @@ def complete_partial_writes() -> None:
     A pipe accepts only a part of a large write if the process is suspended meanwhile, as by Ctrl-Z. A buffer then
     writes the rest, whereas an unbuffered stream drops it.
     """
-    stream = sys.stdout
-    if stream is sys.__stdout__ and isinstance(stream.buffer, io.FileIO):
+    stream = sys.__stdout__
+    if stream is not None and stream is sys.stdout and isinstance(stream.buffer, io.FileIO):
         sys.stdout = open(1, "w", buffering=1, encoding=stream.encoding, errors=stream.errors, closefd=False)  # noqa: SIM115
 
 
