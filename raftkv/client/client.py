@@ -49,6 +49,7 @@ from raftkv.client.connections.tls import TLS, tls_from_environment
 from raftkv.client.coordination.election import ElectionCalls
 from raftkv.client.coordination.lease import LeaseCalls, keepalive_of
 from raftkv.client.coordination.lock import LockCalls
+from raftkv.client.coordination.open_blocks import GuardingBlocks, guarding_blocks
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import ConfigError
@@ -548,6 +549,11 @@ def known_outage(client: AsyncClient) -> str:
 def one_call(client: AsyncClient) -> AbstractContextManager[None]:
     """Return a block whose requests count as one call, which the grace period of `close` lets finish."""
     return client._context.pool.grace.one_call()
+
+
+def blocks_guarding(client: AsyncClient) -> GuardingBlocks:
+    """Return the blocks whose locks guard the current context's writes through `client`, for `inside_blocks`."""
+    return guarding_blocks(client._context.pool_slot)
 
 
 def notice_shutdown(client: AsyncClient) -> bool:

@@ -15,6 +15,7 @@ from raftkv.client.calls.caller import without_quota_wait
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import retry_delay_s
 from raftkv.client.client import (
+    blocks_guarding,
     has_close_begun,
     is_closing,
     known_outage,
@@ -31,11 +32,12 @@ from raftkv.client.coordination import expiry
 from raftkv.client.coordination.acquisition import Acquisition
 from raftkv.client.coordination.base_lock import BaseLock, body_of, guard_work_by, is_known_lost
 from raftkv.client.coordination.expiry import SharedLease
+from raftkv.client.coordination.guarded_writes import with_all_guards
 from raftkv.client.coordination.lease import check_ttl, grant_shared_for
 from raftkv.client.coordination.lease_scope import LeaseScope
 from raftkv.client.coordination.lock import lock_queue
 from raftkv.client.coordination.loss import KEY_GONE, KEY_GONE_REASON, Loss, LossCause
-from raftkv.client.coordination.open_blocks import Place, outside_blocks
+from raftkv.client.coordination.open_blocks import GuardingBlocks, Place, inside_blocks, outside_blocks
 from raftkv.client.coordination.server_wait import WaitEnd, wait_on_server
 from raftkv.client.coordination.waiting_lines import WaitingLines
 from raftkv.client.deadline_scope import (
@@ -93,6 +95,11 @@ __all__ = [  # noqa: RUF022 - by subject
     "outside_blocks",
     "wait_for_releases",
     "wait_on_server",
+    # Helpers for a write that several callers share.
+    "GuardingBlocks",
+    "blocks_guarding",
+    "inside_blocks",
+    "with_all_guards",
     # Helpers that enforce the caller's `deadline` block.
     "DeadlineScope",
     "TimeIsUp",

@@ -21,12 +21,19 @@ from raftkv.client.keys import encoding_error
 from raftkv.client.methods import PUT, RANGE, TXN, Method, ResponseT
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.txn import TXN_OPS_MAX, Guards, guards_of
+from raftkv.common.context_variables import own_variable, set_during_block
 
 type Write = PutRequest | DeleteRangeRequest | TxnRequest
 DEFAULT_GUARD_NOTE: Final = (
     "A lock guards the writes of its block, and of the tasks that were started in it. "
     "Pass `guards=[]` to write regardless."
 )
+_sends_all_guards: Final = own_variable("raftkv sends all guards", False)
+
+
+def with_all_guards() -> contextlib.AbstractContextManager[None]:
+    """Return a block whose writes raise RequestTooLarge rather than shed guards, for a caller with a smaller write."""
+    return set_during_block(_sends_all_guards, True)
 
 
 def send_write(
@@ -83,7 +90,8 @@ async def _send_in_blocks(
                 raise _explained(context, lost.not_held_error()) from refusal
             except InvalidRequest as error:
                 # Only the cluster knows its limits. If the guards may have pushed the request over one, fewer may fit.
-                if not sent or not (isinstance(error, RequestTooLarge) or error.code == "TOO_MANY_OPS"):
+                is_too_large = isinstance(error, RequestTooLarge) and not _sends_all_guards.get()
+                if not sent or not (is_too_large or error.code == "TOO_MANY_OPS"):
                     raise
             request.ClearField("guards")
             sent_count = max(sent_count // 2, GUARDS_MAX) if sent_count > GUARDS_MAX else sent_count // 2

@@ -60,6 +60,8 @@ class _Entry(NamedTuple):
         return state is _State.FORGOTTEN
 
 
+type GuardingBlocks = tuple[_Entry, ...]
+
 # The blocks of the current context, outermost first. This is no `own_variable`, because the function of a blocking
 # `LeaderTask` may run in a thread that is inside a block, and `waits_for_itself` must then see that block.
 _entries: Final = ContextVar[tuple[_Entry, ...]]("raftkv lock blocks", default=())
@@ -185,6 +187,22 @@ def guarding_locks(client: PoolSlot) -> list[Acquisition]:
             inner_prefixes.add(place.prefix)
         locks.append(acquisition)
     return locks
+
+
+def guarding_blocks(client: PoolSlot) -> GuardingBlocks:
+    """Return the blocks that determine `guarding_locks`. Callers with equal results have the same default guards."""
+    if not (entries := _entries.get()):
+        return ()
+    return tuple(
+        each
+        for each in entries
+        if each.guards_writes and each.acquisition.context.pool_slot is client and not each.is_over
+    )
+
+
+def inside_blocks(blocks: GuardingBlocks) -> contextlib.AbstractContextManager[None]:
+    """Give the writes of the `with` body the default guards of the caller for whom `guarding_blocks` gave `blocks`."""
+    return set_during_block(_entries, blocks)
 
 
 def continue_under(acquisition: Acquisition, blocks: Collection[OpenBlock]) -> None:

@@ -80,13 +80,13 @@ class Semaphore(Wrapper):
         allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
             ConfigError. The stored limit does not change.
 
-    Without contention, a permit costs a lease and a transaction, and its release revokes the lease. A waiter reads up
-    to `permits` + 2 keys each time it checks.
+    Without contention, a permit costs a lease and a transaction, and its release revokes the lease. Waiting costs one
+    more request on raftkv. On etcd, a waiter reads up to `permits` + 2 keys each time it checks.
 
-    With `allow_change`, processes can use different numbers of permits. A waiter with the lower number may then wait
-    until the holder directly ahead of it releases its permit, even if other permits are free. The waiters behind it may
-    be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters, whereas
-    `holders` uses this object's number.
+    With `allow_change`, processes can use different numbers of permits. On etcd, a waiter with the lower number may
+    then wait until the holder directly ahead of it releases its permit, even if other permits are free. The waiters
+    behind it may be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters,
+    whereas `holders` uses this object's number.
     """
 
     def __init__(
@@ -308,7 +308,8 @@ class Counter(Wrapper):
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the counter.
 
-    Share one instance within a process. It runs its `add` calls one at a time, so that they do not conflict.
+    Concurrent `add` calls through one client share a write, even if each has its own instance. They take effect in
+    order, and each keeps its own result, bounds, timeout and guards.
     """
 
     def __init__(self, client: Client, name: Text) -> None:

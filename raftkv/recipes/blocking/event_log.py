@@ -63,6 +63,9 @@ class EventLog(Wrapper):
     def append(self, *events: object, expected_version: int | None = None, guards: Guards = DEFAULT) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
 
+        Concurrent appends through one client take effect in order. With the codec `json` or a `Json`, they share a
+        write, and each keeps its own result and guards.
+
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.
             guards: as in `Client.put`. The events are appended only if all those locks are still held.
@@ -72,6 +75,7 @@ class EventLog(Wrapper):
             ValueError: the codec rejects an event, or cannot decode the event that it has encoded.
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
+            Unavailable: nothing was appended.
         """
         with mutex_of(self._codec):
             body = self._wrapped._encode(events, expected_version)

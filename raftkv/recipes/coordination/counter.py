@@ -1,16 +1,15 @@
 """A counter that many processes can change at the same time, within bounds.
 
 The key `<name>/.counter/value` holds the number as decimal text. Each change is a compare-and-swap. If another process
-changed the number first, the change is retried with the new number.
+changed the number first, the change is retried with the new number. A client's concurrent additions share one write.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from functools import cached_property
+from collections.abc import Sequence
+from dataclasses import dataclass
 from numbers import Number
+from typing import NamedTuple, Self
 
 from raftkv.client import (
     DEFAULT,
@@ -24,16 +23,14 @@ from raftkv.client import (
     Key,
     KeyValue,
     Put,
-    RangeResult,
     Text,
     TimeoutArg,
 )
-from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, guards_of, one_call
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds
 from raftkv.recipes.support.names import Named, recipe_key_prefix
+from raftkv.recipes.support.shared_writes import Change, submit
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.timed_wait import Contact, TimedWait, raise_after
-from raftkv.recipes.support.transactions import pause_after_conflict
-from raftkv.recipes.support.waiting import Deadline
+from raftkv.recipes.support.transactions import items_from_gets
 
 
 class Counter(Named):
@@ -53,7 +50,8 @@ class Counter(Named):
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the counter.
 
-    Share one instance within a process. It runs its `add` calls one at a time, so that they do not conflict.
+    Concurrent `add` calls through one client share a write, even if each has its own instance. They take effect in
+    order, and each keeps its own result, bounds, timeout and guards.
     """
 
     def __init__(self, client: AsyncClient, name: Text) -> None:
@@ -61,7 +59,6 @@ class Counter(Named):
         self._client = client
         self._name = name
         self._key = recipe_key_prefix(name, kind="counter") + b"value"
-        self._mutex = asyncio.Lock()
 
     async def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
         """Return the current number, or 0 if it was never set.
@@ -101,60 +98,14 @@ class Counter(Named):
         """
         if timeout is not None:
             timeout = check_seconds("timeout", timeout, allow_zero=True)
-        amount = _whole("amount", amount)
-        deadline = Deadline(timeout)
+        addition = _Addition(self, _whole("amount", amount), at_least, at_most)
         subject = f"counter {self._name!r}"
-        text = f"{subject}: timed out due to concurrent updates"
-        wait = TimedWait(self._client, deadline, subject=subject, text=text, code="CONTENDED", contact=self._contact)
-        guards = guards_of(guards)
-        async with self._hold_mutex(wait):
-            current_item = await self._read(deadline)
-            conflicts = 0
-            while True:
-                number = self._parse_number(current_item) + amount
-                self._check_bounds(number, current_item, at_least, at_most)
-                # This `==` builds a transaction condition, not a bool.
-                unchanged = Key(self._key).mod_revision == (0 if current_item is None else current_item.mod_revision)
-                branches = Branches(when=(unchanged,), then=(Put(self._key, str(number)),), otherwise=(Get(self._key),))
-                with self._contact.request():
-                    result = await self._client.commit(branches, guards=guards, timeout=deadline.for_request())
-                if result.succeeded:
-                    return number
-                read_result = result.results[0]
-                assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
-                current_item = read_result.items[0] if read_result.items else None
-                conflicts += 1
-                if deadline.passed:
-                    raise wait.plain_error()
-                await pause_after_conflict(conflicts)
-                # After repeated conflicts, the pause before a retry is longer, so read the counter again in case it has
-                # changed during the pause.
-                if conflicts > 1:
-                    current_item = await self._read(deadline)
+        count = await submit(self._client, self._key, addition, subject=subject, guards=guards, timeout_s=timeout)
+        return count.number
 
     async def set(self, value: int, *, guards: Guards = DEFAULT, timeout: TimeoutArg = DEFAULT) -> None:
         """Set the number unconditionally. Raise ConfigError for a fraction, and the errors of `AsyncClient.put`."""
         await self._client.put(self._key, str(_whole("value", value)), guards=guards, timeout=timeout)
-
-    # This is no attribute from `__init__`, because a counter that an earlier release has pickled would lack it.
-    @cached_property
-    def _contact(self) -> Contact:
-        return Contact()
-
-    async def _read(self, deadline: Deadline) -> KeyValue | None:
-        with self._contact.request():
-            return await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
-
-    @asynccontextmanager
-    async def _hold_mutex(self, wait: TimedWait) -> AsyncIterator[None]:
-        """Run the block as one call, and under this instance's mutex. Raise DeadlineExceeded if that comes too late."""
-        with one_call(self._client):
-            async with raise_after(wait.deadline.remaining(), wait.error):
-                await self._mutex.acquire()
-            try:
-                yield
-            finally:
-                self._mutex.release()
 
     def _parse_number(self, item: KeyValue | None) -> int:
         if item is None:
@@ -177,6 +128,47 @@ class Counter(Named):
         error.key = self._key
         error.current = item
         return error
+
+
+class _Count(NamedTuple):
+    """The counter's number, possibly with changes that are not written yet, and the stored item on which it builds."""
+
+    number: int
+    text: bytes
+    item: KeyValue | None
+
+
+@dataclass(slots=True)
+class _Addition(Change[_Count]):
+    """One call of `Counter.add`."""
+
+    counter: Counter
+    amount: int
+    at_least: int | None
+    at_most: int | None
+
+    async def read(self, timeout: TimeoutArg) -> _Count:
+        counter = self.counter
+        return self._count_in(await counter._client.get(counter._key, serializable=False, timeout=timeout))
+
+    def apply(self, state: _Count) -> _Count:
+        number = state.number + self.amount
+        self.counter._check_bounds(number, state.item, self.at_least, self.at_most)
+        # Python refuses to format a number with too many digits. Doing it here fails only this call.
+        return _Count(number, b"%d" % number, state.item)
+
+    async def write(
+        self, before: _Count, after: _Count, changes: Sequence[Self], guards: Guards, timeout: TimeoutArg
+    ) -> _Count | None:
+        key = self.counter._key
+        # This `==` builds a transaction condition, not a bool.
+        unchanged = Key(key).mod_revision == (0 if before.item is None else before.item.mod_revision)
+        branches = Branches(when=(unchanged,), then=(Put(key, after.text),), otherwise=(Get(key),))
+        result = await self.counter._client.commit(branches, guards=guards, timeout=timeout)
+        return None if result.succeeded else self._count_in(*items_from_gets(result))
+
+    def _count_in(self, item: KeyValue | None) -> _Count:
+        return _Count(self.counter._parse_number(item), b"" if item is None else item.value, item)
 
 
 def _whole(field: str, number: int) -> int:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from functools import partial
 from types import GenericAlias
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, get_origin
 
 from raftkv.client import Json, RequestTooLarge
 from raftkv.client.for_recipes import to_bytes
@@ -73,6 +74,19 @@ def for_lists(codec: Json[Any]) -> Json[Any]:
     except ValueError:
         return Json(GenericAlias(list, codec._type))
     return codec
+
+
+def has_joinable_lists(codec: Codec) -> bool:
+    """Return whether `codec` is known to decode the result of `join_lists` as the concatenation of the lists."""
+    if type(codec) is Json:
+        # Another type, such as a set or a list with a length limit, may treat the joined list differently.
+        return codec._type is Any or (get_origin(codec._type) or codec._type) is list
+    return codec is json
+
+
+def join_lists(encoded: Sequence[bytes]) -> bytes:
+    """Concatenate encoded lists, none of which is empty. If there are several, their codec must have joinable lists."""
+    return encoded[0] if len(encoded) == 1 else b"[%s]" % b",".join(each[1:-1] for each in encoded)
 
 
 def check_decodable(kind: Any) -> list[Any]:

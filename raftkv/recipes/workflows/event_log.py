@@ -4,14 +4,15 @@ An event's number is its *version*. The log's version is the version of its last
 the state together with its version.
 
 All keys are under `<name>/.log/`, where `<name>` is the log's name. The key `head` holds the version and time of the
-last event. The events of one append form a *batch*. A batch is one key under `events/`, named after the version of its
+last event. The events of one write form a *batch*. A batch is one key under `events/`, named after the version of its
 last event. Batches are never overwritten, so compaction does not remove them. Every read uses a bounded key range, so
 its cost does not grow with the log.
+
+Concurrent appends that share a write also share its batch, because subscribers rely on at most one batch per revision.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import copy
 import json
@@ -21,7 +22,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from time import time_ns
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from raftkv.client import (
     DEFAULT,
@@ -42,13 +43,15 @@ from raftkv.client import (
     RaftkvError,
     RequestTooLarge,
     Text,
+    TimeoutArg,
 )
-from raftkv.client.for_recipes import cancel_on_caller_deadline, guards_of
-from raftkv.recipes.support.codec import Codec, encode, for_lists
+from raftkv.client.for_recipes import cancel_on_caller_deadline
+from raftkv.recipes.support.codec import Codec, encode, for_lists, has_joinable_lists, join_lists
 from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named, recipe_key_prefix
+from raftkv.recipes.support.shared_writes import WEIGHT_MAX, Change, submit
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
-from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets, pause_after_conflict
+from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets
 from raftkv.recipes.support.worker import Worker
 from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.recipes.workflows.event_snapshots import LogState, SnapshotStore
@@ -57,6 +60,8 @@ StateT = TypeVar("StateT")
 # The maximum number of events per batch. A batch's key contains the version of its last event, so the key of the batch
 # that holds event n has a version below n + BATCH_MAX.
 BATCH_MAX: Final = 1000
+# Appends share a batch only up to this size, because a reader fetches and decodes a whole batch to get one event.
+SHARED_BATCH_BYTES_MAX: Final = 256 << 10
 # The target size of one read.
 PAGE_BYTES: Final = 1 << 20
 VERSION_MAX: Final = 2**63 - 1
@@ -153,13 +158,14 @@ class EventLog(Named):
         self._snapshots = SnapshotStore(client, prefix, codec if self._codec is codec else json)
         # `append` guesses that the log still has this version. A correct guess saves reading the head.
         self._last_seen_version = 0
-        # This mutex serializes this instance's appends, to avoid conflicts.
-        self._append_mutex = asyncio.Lock()
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
     async def append(self, *events: object, expected_version: int | None = None, guards: Guards = DEFAULT) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
+
+        Concurrent appends through one client take effect in order. With the codec `json` or a `Json`, they share a
+        write, and each keeps its own result and guards.
 
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.
@@ -170,27 +176,16 @@ class EventLog(Named):
             ValueError: the codec rejects an event, or cannot decode the event that it has encoded.
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
+            Unavailable: nothing was appended.
         """
         return await self._append(self._encode(events, expected_version), len(events), expected_version, guards)
 
     @cancel_on_caller_deadline
     async def _append(self, body: bytes, count: int, expected_version: int | None, guards: Guards) -> int:
-        guards = guards_of(guards)
-        async with self._append_mutex if expected_version is None else contextlib.nullcontext():
-            head = _Head(self._last_seen_version if expected_version is None else expected_version, time_us=0)
-            conflicts = 0
-            while (actual_head := await self._try_append(head, count, body, guards)) is not None:
-                self._check_expected(actual_head, expected_version)
-                head = actual_head
-                # The first attempt only guesses `head`, the version and time of the last event. Its conflict may only
-                # mean that the guess was wrong, so the first retry needs no pause.
-                if conflicts:
-                    await pause_after_conflict(conflicts)
-                    head = await self._read_head()
-                    self._check_expected(head, expected_version)
-                conflicts += 1
-            self._last_seen_version = head.version + count
-            return self._last_seen_version
+        append = _Append(self, body, count, expected_version)
+        head = await submit(self._client, self._head_key, append, subject=f"log {self._name!r}", guards=guards)
+        self._last_seen_version = head.version
+        return head.version
 
     async def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
         """Append events exactly once, from a step of a `Saga` or from a function decorated with `@once`.
@@ -534,6 +529,36 @@ class EventLog(Named):
     async def delete_snapshots(self, name: str, *, before: int = VERSION_MAX) -> None:
         """Delete the snapshots of this name: all, or those with a version below `before`. Events are kept."""
         await self._snapshots.delete(name, _check_version("before", before))
+
+
+class _Append(Change[_Head]):
+    """One call of `EventLog.append`. Its requests have the client's timeout."""
+
+    def __init__(self, log: EventLog, body: bytes, count: int, expected_version: int | None) -> None:
+        self._log = log
+        self._body = body
+        self._count = count
+        self._expected_version = expected_version
+        share = max(count / BATCH_MAX, len(body) / SHARED_BATCH_BYTES_MAX) if has_joinable_lists(log._codec) else 1
+        self.weight = math.ceil(share * WEIGHT_MAX)
+
+    async def read(self, timeout: TimeoutArg) -> _Head:
+        return await self._log._read_head()
+
+    def guess(self, latest: _Head | None) -> _Head:
+        if self._expected_version is not None:
+            return _Head(self._expected_version, time_us=0)
+        return latest or _Head(self._log._last_seen_version, time_us=0)
+
+    def apply(self, state: _Head) -> _Head:
+        self._log._check_expected(state, self._expected_version)
+        return _Head(state.version + self._count, state.time_us)
+
+    async def write(
+        self, before: _Head, after: _Head, changes: Sequence[Self], guards: Guards, timeout: TimeoutArg
+    ) -> _Head | None:
+        body = join_lists([change._body for change in changes])
+        return await self._log._try_append(before, after.version - before.version, body, guards)
 
 
 def _time_of(batch: KeyValue) -> float:

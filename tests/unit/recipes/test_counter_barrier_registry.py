@@ -60,8 +60,8 @@ async def test_an_object_does_not_compete_with_itself(make: Make) -> None:
     client = make()
     counter = Counter(client, "c")
     await asyncio.gather(*(counter.add() for _ in range(20)))
-    # Each of the 20 additions costs one read and one write, so none was retried after a conflict.
-    assert client.reads == 40
+    # The 20 additions share one read and one write, so none was retried after a conflict.
+    assert client.reads == 2
 
 
 async def test_bounds_are_kept(make: Make) -> None:
