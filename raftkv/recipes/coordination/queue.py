@@ -4,6 +4,8 @@ The modules beside this one hold its parts:
 
     queue_keys      the keys, and the ids that order the items
     queue_line      how consumers wait for an item
+    queue_front     how the consumers of a client find free items, and choose among them
+    queue_bid       the transaction that takes the first of several items
     queue_claim     how a consumer takes an item, and finishes it or gives it up
     queue_records   the records of failures
     queue_worker    the loop of `work`
@@ -18,10 +20,9 @@ import contextlib
 import copy
 import inspect
 import logging
-import math
 from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
-from typing import Any, Final, Self, TypeVar, get_args
+from typing import Any, Final, Self, get_args
 
 from raftkv.client import (
     DEFAULT,
@@ -29,10 +30,9 @@ from raftkv.client import (
     Branches,
     ConfigError,
     Delete,
+    DeleteResult,
     Duration,
     Event,
-    Get,
-    Key,
     KeyValue,
     Op,
     Put,
@@ -53,11 +53,12 @@ from raftkv.client.for_recipes import (
 )
 from raftkv.common.shield import shield
 from raftkv.recipes.coordination import queue_listing
+from raftkv.recipes.coordination.queue_bid import Bid
 from raftkv.recipes.coordination.queue_claim import DELAY_SLACK, Claim
+from raftkv.recipes.coordination.queue_front import Front, Look
 from raftkv.recipes.coordination.queue_items import EncodedItem, Item, ItemInfo, ItemState, QueueCounts
 from raftkv.recipes.coordination.queue_keys import DEAD, LIVE, Part, RisingSuffixes, new_id
 from raftkv.recipes.coordination.queue_line import ItemWait, request_limit_s
-from raftkv.recipes.coordination.queue_records import first_record, sweep_if_due
 from raftkv.recipes.coordination.queue_repairs import Repairs
 from raftkv.recipes.coordination.queue_worker import QueueWorker, check_has_run, claim_in_work, stop_workers
 from raftkv.recipes.support.background import call_in_own_task
@@ -67,18 +68,12 @@ from raftkv.recipes.support.names import Named, check_count, quoted, recipe_key_
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.timed_wait import TimedWait
-from raftkv.recipes.support.transactions import ranges_of
 from raftkv.recipes.support.waiting import Deadline
 
-T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 PUT_BACK_PAUSE_S: Final = 0.5
 # The longest time that `client.close` waits for an interrupted `get` to put its item back.
 PUT_BACK_WAIT_S: Final = 5.0
-# The initial page size in the search for an unclaimed item.
-INITIAL_PAGE_SIZE: Final = 32
-# Counting the dead letters is slow on etcd, so only some looks for an item check their records for orphans.
-DEAD_CHECK_INTERVAL_S: Final = 10.0
 DELIVERIES_MAX: Final = 1_000_000
 PAGE_SIZE_MAX: Final = 1000
 PLAIN_PRIORITY: Final = b"0"
@@ -133,8 +128,6 @@ class Queue(Named):
     # The queue whose `dead_letters` this object is.
     _parent: Queue | None = None
     _is_stopped = False
-    # The event loop's time at which a look for an item has last checked the records of the dead letters.
-    _checked_dead_at = -math.inf
 
     def __init__(
         self,
@@ -264,11 +257,11 @@ class Queue(Named):
 
         removal: asyncio.Task[Item | None] | None = None
 
-        async def remove(item: KeyValue) -> Item | None:
+        async def remove(bid: Bid) -> Item | None:
             # After the delete, the response holds the only copy of the item. Shield the request, so that the response
             # arrives and the item can be put back even if `get` is cancelled.
             nonlocal removal
-            removal = asyncio.create_task(self._remove_if_free(item), name="raftkv queue get")
+            removal = asyncio.create_task(self._remove_first_free(bid), name="raftkv queue get")
             return await shield(removal)
 
         try:
@@ -278,16 +271,20 @@ class Queue(Named):
                 self._put_back(removal)
             raise
 
-    async def _remove_if_free(self, item: KeyValue) -> Item | None:
-        """Remove and return an item. Return None if another consumer has claimed or removed it."""
+    async def _remove_first_free(self, bid: Bid) -> Item | None:
+        """Remove and return an item of `bid`. Return None if other consumers have claimed or removed them all."""
         part = self._part
-        id = part.id_of(item)
-        exists = Key(item.key).create_revision == item.create_revision
-        is_free = Key(part.claims + id).create_revision == 0
-        record = (Delete(part.errors + id),) if item.version > 1 or part.is_dead else ()
-        ops: tuple[Op, ...] = (Get(item.key), Delete(item.key), Delete(part.spare), *record)
-        result = await self._client.commit(Branches(when=(exists, is_free), then=ops), guards=())
-        return self._item(id, ranges_of(result)[0].items[0].value) if result.succeeded else None
+
+        def removal(item: KeyValue) -> tuple[Op, ...]:
+            record = (Delete(part.errors + part.id_of(item)),) if item.version > 1 or part.is_dead else ()
+            return Delete(item.key, prev=True), Delete(part.spare), *record
+
+        item, result = bid.settle(await self._client.commit(bid.branches(removal), guards=()))
+        if item is None:
+            return None
+        deleted = result.results[0]
+        assert isinstance(deleted, DeleteResult), "a Delete must return a DeleteResult"
+        return self._item(part.id_of(item), deleted.previous[0].value)
 
     def _put_back(self, removal: Item | asyncio.Task[Item | None]) -> None:
         """Undo an interrupted `get` in the background. `removal` is the removed item or the task that removes it."""
@@ -418,24 +415,15 @@ class Queue(Named):
         found = await self._client.range(self._part.claims, prefix=True, keys_only=True, limit=1, serializable=False)
         return bool(found.items)
 
-    async def _obtain(
-        self,
-        attempt: Callable[[KeyValue], Awaitable[T | None]],
-        deadline: Deadline,
-    ) -> T:
-        """Wait for a free item as `get` does, call `attempt` with it, and return the result of `attempt`.
-
-        Args:
-            attempt: tries to take the item. If it returns None, another consumer was faster, and the wait continues.
-            deadline: the timeout of the wait.
-        """
+    async def _obtain(self, attempt: Callable[[Bid], Awaitable[Item | None]], deadline: Deadline) -> Item:
+        """Wait for a free item as `get` does, and return the item that `attempt` has removed."""
         subject = f"an item from queue {self._name!r}"
         text = f"timed out waiting for {subject}"
         wait = TimedWait(self._client, deadline, subject=subject, text=text, code="QUEUE_EMPTY")
 
-        def look() -> Awaitable[tuple[KeyValue | None, int]]:
+        def look(front: Front) -> Awaitable[Look]:
             limits_s = filter(None, (request_limit_s(deadline), self._client.default_timeout.total))
-            return self._first_free_item(min(limits_s, default=None))
+            return front.look(self._client, min(limits_s, default=None))
 
         return await ItemWait(self, wait, look, attempt).run()
 
@@ -445,31 +433,3 @@ class Queue(Named):
             # Only the first put of an item leaves it free. Each later put is made together with a claim.
             return event.item.version == 1 and event.key.startswith(self._part.items)
         return event.key.startswith(self._part.claims)
-
-    def _check_of_dead_if_due(self) -> tuple[Get, ...]:
-        """Return the reads that `sweep_if_due` needs for the dead letters, unless they were made a moment ago."""
-        now = asyncio.get_running_loop().time()
-        if 0 <= now - self._checked_dead_at < DEAD_CHECK_INTERVAL_S:
-            return ()
-        self._checked_dead_at = now
-        dead = self._part.dead
-        return Get(dead.items, prefix=True, keys_only=True, limit=1), first_record(dead)
-
-    async def _first_free_item(self, timeout: TimeoutArg = DEFAULT) -> tuple[KeyValue | None, int]:
-        """Return the first item without a claim, and the revision of the read. The item comes without its value."""
-        part = self._part
-        limit = INITIAL_PAGE_SIZE
-        while True:
-            get_claims = Get(part.claims, prefix=True, keys_only=True)
-            get_items = Get(part.items, prefix=True, keys_only=True, limit=limit)
-            reads = Branches(then=(get_claims, get_items, first_record(part), *self._check_of_dead_if_due()))
-            result = await self._client.commit(reads, guards=(), timeout=timeout)
-            claims_result, items_result, records_result, *dead_results = ranges_of(result)
-            sweep_if_due(self._client, part, items_result, records_result)
-            if dead_results:
-                sweep_if_due(self._client, part.dead, *dead_results)
-            claim_keys = {claim.key for claim in claims_result}
-            free_item = next((item for item in items_result if part.claims + part.id_of(item) not in claim_keys), None)
-            if free_item is not None or not items_result.more:
-                return free_item, result.revision
-            limit = max(limit * 2, len(claim_keys) + 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
@@ -23,10 +23,12 @@ from raftkv.client import (
     InvalidRequest,
     Key,
     KeyValue,
+    LeaseNotFound,
     LockLost,
     Op,
     OutcomeUnknown,
     Put,
+    PutResult,
     QuotaExceeded,
     RaftkvError,
     Text,
@@ -36,6 +38,8 @@ from raftkv.client import (
 )
 from raftkv.client.for_recipes import (
     LeaseScope,
+    Loss,
+    LossCause,
     Role,
     SharedLease,
     is_closing,
@@ -47,6 +51,8 @@ from raftkv.client.for_recipes import (
 )
 from raftkv.common.prefixes import prefix_end
 from raftkv.recipes.coordination.job_records import error_text
+from raftkv.recipes.coordination.queue_bid import Bid
+from raftkv.recipes.coordination.queue_front import Front, Look
 from raftkv.recipes.coordination.queue_items import Failure, Item, QueueEmpty, is_refusal
 from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S, ItemWait, request_limit_s
 from raftkv.recipes.coordination.queue_records import (
@@ -62,7 +68,14 @@ from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLoc
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, quoted
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after
-from raftkv.recipes.support.transactions import items_from_gets, keep_room, ranges_of, write_timeout
+from raftkv.recipes.support.transactions import (
+    Repeater,
+    commit_with_retries,
+    items_from_gets,
+    keep_room,
+    ranges_of,
+    write_timeout,
+)
 
 if TYPE_CHECKING:
     from raftkv.recipes.coordination.queue import Queue
@@ -70,9 +83,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 DELAY_SLACK: Final = 0.02
-# `Claim.done` also updates the key that reserves quota for a claim, and deletes the item's record, unless the caller
-# passes more than this many operations. The transaction might then exceed the limit on operations.
-OPS_WITH_SPARE_MAX: Final = 100
 
 
 class _LeaseEnded(Exception):
@@ -87,6 +97,16 @@ class ClaimAcquisition(RecipeAcquisition):
     wait: TimedWait
     # The exception with which the claim's block has ended.
     error: BaseException | None = None
+
+    async def commit_bid(self, bid: Bid, branches: Branches) -> TxnResult:
+        """Commit the transaction of `bid`, and retry it while its outcome is unknown."""
+        if bid.is_plain or self._client.is_raftkv:
+            return await self.commit(branches)
+        # On etcd, a late copy of this bid could claim a second item once the first is done.
+        try:
+            return await commit_with_retries(self._client, branches, repeater=Repeater(self._client, self.key))
+        except LeaseNotFound:
+            raise self._record_loss(Loss(LossCause.LEASE_GONE, "its lease is gone")) from None
 
     async def _give_up(self, timeout: TimeoutArg) -> None:
         await self._end(has_failed=True, timeout=timeout)
@@ -157,7 +177,7 @@ class Claim(RecipeLock):
         # The key that holds `_item`. The claim has a key of its own.
         self._item_key = b""
         self._deliveries = 0
-        # The key of the item that followed ours in the queue when we claimed it, or empty if there was none.
+        # The key of an item that followed ours in the queue when we claimed it, or empty if there was none.
         self._next_item_key = b""
 
     @property
@@ -239,55 +259,85 @@ class Claim(RecipeLock):
         assert isinstance(acquisition, ClaimAcquisition), "`_new_acquisition` has created it"
         wait = acquisition.wait
 
-        def look() -> Awaitable[tuple[KeyValue | None, int]]:
-            return _answer_in_time(wait, self._queue._first_free_item())
+        def look(front: Front) -> Awaitable[Look]:
+            return _answer_in_time(wait, front.look(self._client, DEFAULT))
 
-        async def claim(item: KeyValue) -> RecipeAcquisition | None:
-            return acquisition if await _answer_in_time(wait, self._claim(acquisition, item)) else None
+        async def claim(bid: Bid) -> RecipeAcquisition | None:
+            return acquisition if await _answer_in_time(wait, self._claim(acquisition, bid)) else None
 
         await ItemWait(self._queue, wait, look, claim, self._ttl_s).run()
 
-    async def _claim(self, acquisition: ClaimAcquisition, item: KeyValue) -> bool:
-        """Try to claim a free item, which was read without its value. Return whether the claim has succeeded."""
+    async def _claim(self, acquisition: ClaimAcquisition, bid: Bid) -> bool:
+        """Try to claim one of the items of `bid`. Return whether the claim has succeeded."""
         acquisition.raise_if_lost()
         part = self._queue._part
-        acquisition.key = part.claims + part.id_of(item)
-        # Every claim rewrites the item. Comparing its mod revision therefore keeps a delayed duplicate of our request
-        # from succeeding after another consumer's claim has ended.
-        when = (Key(item.key).mod_revision == item.mod_revision, Key(acquisition.key).create_revision == 0)
-        if self._is_last_delivery(item.version - 1) and await self._give_up_abandoned(item, when):
+        bid.end_before(self._is_used_up)
+        first = bid.items[0]
+        acquisition.key = part.claim_of(first)
+        if self._is_used_up(first) and await self._give_up_abandoned(first, bid.is_free(first)):
             return False
-        get_next = Get(item.key + b"\0", prefix_end(part.items), limit=1, keys_only=True)
-        reads = (get_next, Get(acquisition.key), Get(item.key))
-
-        def claiming(owner: bytes, *deletions: Op) -> Branches:
-            writes = (
-                Put(acquisition.key, owner, lease=acquisition.lease.id),
-                Put(item.key, ignore_value=True, ignore_lease=True),
-                Delete(part.spare),
-            )
-            return Branches(when, then=(*writes, *deletions, *reads), otherwise=reads)
-
-        result = await self._commit_claim(acquisition, claiming)
-        next_result, claim, item_result = ranges_of(result)
-        # Check the claim's lease instead of `result.succeeded`. If the response to a successful commit is lost, the
-        # commit is retried. The retry then finds our own claim, and reports failure.
-        if not claim.items or claim.items[0].lease != acquisition.lease.id or not item_result.items:
-            return False
-        keep_while_blocked(self._client, acquisition.lease)
-        # Store the create revision of the claim's key in `acquisition.fence`.
-        acquisition.record_fencing_token(claim)
-        self._item = self._queue._item(part.id_of(item), item_result.items[0].value)
-        self._item_key, self._deliveries = item.key, item_result.items[0].version - 1
-        self._next_item_key = next_result.items[0].key if next_result else b""
+        item, result = bid.settle(await self._commit_claim(acquisition, bid))
+        if item is None:
+            return await self._resume_own_claim(acquisition, *ranges_of(result))
+        rewrite = result.results[0]
+        assert isinstance(rewrite, PutResult), "a Put must return a PutResult"
+        assert rewrite.previous is not None, "a claimed item must have existed"
+        next_key = bid.key_after(item) or next((each.key for found in ranges_of(result) for each in found), b"")
+        self._begin_holding(acquisition, rewrite.previous, result.revision, item.version, next_key)
         return True
 
-    async def _commit_claim(self, acquisition: ClaimAcquisition, claiming: Callable[..., Branches]) -> TxnResult:
-        """Commit `claiming(owner)`. Under a full quota, make room at the cost of records or of the default owner."""
+    async def _resume_own_claim(self, acquisition: ClaimAcquisition, claims: Iterable[KeyValue]) -> bool:
+        """Hold the claim among `claims` that has our lease. Return False if there is none.
+
+        If the response to a successful commit is lost, the commit is retried, and the retry finds our own claim.
+        """
+        claim = next((each for each in claims if each.lease == acquisition.lease.id), None)
+        if claim is None:
+            return False
+        part = self._queue._part
+        key = part.items + claim.key.removeprefix(part.claims)
+        reads = Branches(then=(Get(key), self._get_item_after(key)))
+        stored, following = items_from_gets(await self._client.commit(reads, guards=()))
+        if stored is None:
+            return False
+        next_key = b"" if following is None else following.key
+        self._begin_holding(acquisition, stored, claim.create_revision, stored.version - 1, next_key)
+        return True
+
+    def _begin_holding(
+        self, acquisition: ClaimAcquisition, stored: KeyValue, fence: int, deliveries: int, next_item_key: bytes
+    ) -> None:
+        part = self._queue._part
+        keep_while_blocked(self._client, acquisition.lease)
+        acquisition.key, acquisition.fence = part.claim_of(stored), fence
+        self._item = self._queue._item(part.id_of(stored), stored.value)
+        self._item_key, self._deliveries, self._next_item_key = stored.key, deliveries, next_item_key
+
+    def _get_item_after(self, key: bytes) -> Get:
+        return Get(key + b"\0", prefix_end(self._queue._part.items), limit=1, keys_only=True)
+
+    def _claiming(self, acquisition: ClaimAcquisition, bid: Bid, deletions: tuple[Op, ...] = ()) -> Branches:
+        """Return the transaction of `bid`, which reads the claims on its items if it takes none."""
+        part, lease = self._queue._part, acquisition.lease.id
+
+        def claim(item: KeyValue) -> tuple[Op, ...]:
+            return (
+                Put(item.key, prev=True, ignore_value=True, ignore_lease=True),
+                Put(part.claim_of(item), acquisition.value, lease=lease),
+                Delete(part.spare),
+                *deletions,
+                *(() if bid.key_after(item) else (self._get_item_after(item.key),)),
+            )
+
+        start, end = part.claim_of(bid.items[0]), part.claim_of(bid.items[-1]) + b"\0"
+        return bid.branches(claim, Key(start, end).lease != lease, otherwise=(Get(start, end, keys_only=True),))
+
+    async def _commit_claim(self, acquisition: ClaimAcquisition, bid: Bid) -> TxnResult:
+        """Commit `bid`. Under a full quota, make room at the cost of records or of the default owner."""
         owner = acquisition.value = self._owner_or_process()
         try:
             with without_quota_wait():
-                return await acquisition.commit(claiming(owner))
+                return await acquisition.commit_bid(bid, self._claiming(acquisition, bid))
         except QuotaExceeded:
             size = len(acquisition.key) + len(owner)
             deletions, is_spare_small = await find_room(self._client, self._queue._part, size)
@@ -297,7 +347,11 @@ class Claim(RecipeLock):
         # Above its quota, a queue has only the room of the previous claim, whose owner may have had a shorter name.
         if is_spare_small:
             acquisition.value = self._owner
-        return await acquisition.commit(claiming(acquisition.value, *deletions))
+        return await acquisition.commit_bid(bid, self._claiming(acquisition, bid, deletions))
+
+    def _is_used_up(self, item: KeyValue) -> bool:
+        """Return whether a free item has had all its deliveries."""
+        return self._is_last_delivery(item.version - 1)
 
     def _is_last_delivery(self, deliveries: int) -> bool:
         return self._queue._max_deliveries is not None and deliveries >= self._queue._max_deliveries
@@ -430,9 +484,16 @@ class Claim(RecipeLock):
             yield Delete(part.spare)
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
+        try:
+            await self._commit_removal(acquisition, (*ops, *self._cleanup(acquisition, ops)))
+        except InvalidRequest as error:
+            if error.code != "TOO_MANY_OPS":
+                raise
+            # The cleanup must not use up the cluster's limit on operations, which the caller may need in full.
+            await self._commit_removal(acquisition, ops)
+
+    async def _commit_removal(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
-        if len(ops) <= OPS_WITH_SPARE_MAX:
-            ops = (*ops, *self._cleanup(acquisition, ops))
         branches = Branches(when=(claim_is_ours,), then=(Delete(self._item_key), Delete(acquisition.key), *ops))
         unknown_outcome: OutcomeUnknown | None = None
         for attempt in range(WRITE_ATTEMPTS_MAX):

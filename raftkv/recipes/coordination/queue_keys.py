@@ -5,6 +5,7 @@
     <name>/.queue/all/error/<item id>       the record of its last failure; see `queue_records`
     <name>/.queue/line/<lease id in hex>    a consumer that is waiting in line
     <name>/.queue/spare                     room for a claim under a quota; see `keep_room`
+    <name>/.queue/retried                   only on etcd, after a claim has got no answer; see `Repeater`
     <name>/.queue/dlq/...                   the dead letters, with keys like those under `all/`
 
 Each claim also rewrites the item, so the item's version counts its deliveries. An item is delayed by a claim whose
@@ -62,6 +63,10 @@ class Part:
     def id_of(self, item: KeyValue) -> bytes:
         """Return the id of a stored item of this part."""
         return item.key.removeprefix(self.items)
+
+    def claim_of(self, item: KeyValue) -> bytes:
+        """Return the key of the claim on a stored item of this part."""
+        return self.claims + self.id_of(item)
 
     def keep_room(self) -> Branches:
         """Return the operation that reserves quota for any claim."""

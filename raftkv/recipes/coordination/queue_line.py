@@ -12,10 +12,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, LockTimeout, QuotaExceeded, Unavailable
+from raftkv.client import DeadlineExceeded, Lock, LockLost, LockTimeout, QuotaExceeded, Unavailable
 from raftkv.common.randomness import RANDOM
+from raftkv.recipes.coordination.queue_bid import Bid
+from raftkv.recipes.coordination.queue_front import Front, Look, front_of
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
@@ -55,20 +58,21 @@ class ItemWait(Generic[T]):
         self,
         queue: Queue,
         wait: TimedWait,
-        look: Callable[[], Awaitable[tuple[KeyValue | None, int]]],
-        attempt: Callable[[KeyValue], Awaitable[T | None]],
+        look: Callable[[Front], Awaitable[Look]],
+        attempt: Callable[[Bid], Awaitable[T | None]],
         ttl_s: float = LINE_LOCK_TTL_S,
     ) -> None:
         """
         Args:
-            look: returns the first free item and the revision of the read, within `request_limit_s`.
-            attempt: tries to take an item. It returns None if another consumer was faster.
+            look: calls `Front.look`, and limits it to `request_limit_s`.
+            attempt: sends a bid, as `Front.take` describes.
             ttl_s: the TTL of the place in line, up to `LINE_LOCK_TTL_S`.
         """
         self._queue = queue
         self._wait = wait
-        self._look = look
-        self._attempt = attempt
+        front = front_of(queue._client, queue._part)
+        self._look = partial(look, front)
+        self._take = partial(front.take, attempt)
         self._ttl_s = min(ttl_s, LINE_LOCK_TTL_S)
         self._is_behind_others = False
         self._trouble = queue._trouble
@@ -84,15 +88,15 @@ class ItemWait(Generic[T]):
         return await self._look_once_more()
 
     async def _take_without_waiting(self) -> T:
-        while (item := (await self._look())[0]) is not None:
-            if (result := await self._attempt(item)) is not None:
+        while (await self._look()).has_free_item:
+            if (result := await self._take()) is not None:
                 return result
         raise self._wait.plain_error()
 
     async def _wait_in_line(self) -> T:
-        item, _ = await self._look()
+        look = await self._look()
         self._wait.contact.note_answer()
-        result = None if item is None else await self._attempt(item)
+        result = await self._take() if look.has_free_item else None
         while result is None:
             line_lock = self._line_lock()
             self._is_behind_others = True
@@ -144,9 +148,9 @@ class ItemWait(Generic[T]):
         if self._wait.deadline.passed:
             raise _TimeIsOver
         queue = self._queue
-        item, revision = await self._look()
-        if item is not None:
-            return await self._attempt(item)
+        has_free_item, revision = await self._look()
+        if has_free_item:
+            return await self._take()
         async with self._until_deadline():
             watch = queue._client.watch(queue._watch_prefix, prefix=True, start_revision=revision + 1)
             await wait_for_event(watch, queue._may_free_item)
@@ -155,8 +159,8 @@ class ItemWait(Generic[T]):
     async def _look_once_more(self) -> T:
         last_look = Deadline(LOOK_S)
         try:
-            while (item := (await self._read_until(last_look, self._look()))[0]) is not None:
-                if (result := await self._attempt(item)) is not None:
+            while (await self._read_until(last_look, self._look())).has_free_item:
+                if (result := await self._take(is_last_try=True)) is not None:
                     return result
                 # Another consumer was faster. Competing outside a line that moves would slow down a busy queue.
                 if not await self._is_line_stuck(last_look):

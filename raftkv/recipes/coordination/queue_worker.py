@@ -16,12 +16,13 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.client import Closed, ConfigError, Duration, KeyValue, LockLost, RaftkvError, Text
+from raftkv.client import Closed, ConfigError, Duration, LockLost, RaftkvError, Text
 from raftkv.client.for_recipes import is_closing, wait_for_releases
 from raftkv.common.cancelling import cancellation_count
 from raftkv.common.context_variables import own_variable
 from raftkv.common.functions import deferred_kind
 from raftkv.host_process import sigterm
+from raftkv.recipes.coordination.queue_bid import Bid
 from raftkv.recipes.coordination.queue_claim import Claim, ClaimAcquisition
 from raftkv.recipes.coordination.queue_items import is_refusal
 from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S
@@ -220,10 +221,10 @@ class _WorkerClaim(Claim):
         self._worker.begin_waiting()
         await super()._grant_new_lease(acquisition, wait)
 
-    async def _claim(self, acquisition: ClaimAcquisition, item: KeyValue) -> bool:
+    async def _claim(self, acquisition: ClaimAcquisition, bid: Bid) -> bool:
         is_claimed = False
         try:
-            is_claimed = self._worker.begin_claiming() and await super()._claim(acquisition, item)
+            is_claimed = self._worker.begin_claiming() and await super()._claim(acquisition, bid)
         finally:
             if not is_claimed:
                 self._worker.begin_waiting()

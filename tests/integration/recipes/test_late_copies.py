@@ -171,6 +171,28 @@ async def test_a_consumer_that_lost_an_item_does_not_claim_it_later(
     await leader.wake()
 
 
+async def test_a_consumer_that_asked_for_one_of_several_items_does_not_claim_another_later(
+    client: AsyncClient, other: AsyncClient, leader: FrozenLeader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    theirs = Queue(other, "q")
+    for text in ("first", "second", "third"):
+        await theirs.put(text)
+    rival, commit = theirs.take(ttl=60), client.commit
+
+    async def commit_after_rival(*arguments: Any, **options: Any) -> Any:
+        """Let the rival win the first item, so that this client's next claim names the second and the third."""
+        if not rival.held and any(method is TXN for method, _ in leader.kept):
+            await rival.acquire()
+        return await commit(*arguments, **options)
+
+    monkeypatch.setattr(client, "commit", commit_after_rival)
+    # The consumer is slow to revoke its lease, so the late copy still finds that lease.
+    monkeypatch.setattr("raftkv.client.coordination.lease.Lease.abandon", lambda _: None)
+    async with Queue(client, "q").take(ttl=60) as job:
+        assert job.value == b"second"
+    await leader.wake()
+
+
 async def test_a_failed_request_can_run_again(client: AsyncClient, other: AsyncClient, leader: FrozenLeader) -> None:
     @once(client, key="id", name="o", ttl=60)
     async def fail(id: int) -> None:

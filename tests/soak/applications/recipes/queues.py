@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from tests.soak.applications.world import ApplicationSimulation
 
 BACKLOG_MAX = 2
+# Some items arrive together, so that several consumers find several free items.
+BURST_SIZE = 4
 EMPTY_TEXTS = ("was empty: no item became available", "timed out waiting for an item")
 
 
@@ -28,6 +30,9 @@ class QueueEmpty(Exception):
 
 
 class Consumers(Application):
+    # The consumers of one client share their looks.
+    workers_per_process = 2
+
     def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._options = self.draw.choice(({}, {"retry_delay": 1, "max_deliveries": 3}))
@@ -43,11 +48,17 @@ class Consumers(Application):
         return [item.value.decode() for item in self.ledger.items(f"{self.name}/.queue/{part}/item/").values()]
 
     async def feed(self, client: AsyncClient) -> None:
-        if len(self.stored()) < BACKLOG_MAX:
-            self._sent_count += 1
-            text = f"item {self._sent_count}"
-            await self.queue(client).put(text)
-            self._accepted_at[text] = self.world.now
+        if len(self.stored()) >= BACKLOG_MAX:
+            return
+        queue = self.queue(client)
+        count = BURST_SIZE if self._sent_count % 3 == 0 else 1
+        texts = [f"item {self._sent_count + number + 1}" for number in range(count)]
+        self._sent_count += count
+        if count == 1:
+            await queue.put(*texts)
+        else:
+            await client.txn().then(*[await queue.put_op(text) for text in texts]).commit()
+        self._accepted_at.update(dict.fromkeys(texts, self.world.now))
 
     def backlog(self, before: float) -> list[str]:
         return [text for text in self.stored() if self._accepted_at.get(text, 0) < before]
