@@ -113,7 +113,7 @@ MUTANTS = (
     (mutants.an_orderly_exit_is_logged_as_a_loss, tasks.Leader, 851, "logged the error"),
     (mutants.the_release_of_a_saga_outlives_its_client, sagas.Orders, 14, "still has the tasks"),
     (mutants.close_revokes_no_lease, None, 0, "no leftovers"),
-    (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 0, "never retrieved"),
+    (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 2, "never retrieved"),
 )
 
 
