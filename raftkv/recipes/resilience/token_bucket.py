@@ -19,7 +19,8 @@ RECEIPT_TTL_S: Final = 5.0
 class Ticket(NamedTuple):
     """What one process wants from the bucket. Any process with the same limit can carry it out."""
 
-    id: str  # also the ID of the batch that answers the ticket
+    # The batch that answers the ticket has this ID too.
+    id: str
     rate: float
     burst: int
     # After this time, no caller waits for the answer.
