@@ -20,6 +20,7 @@ from typing import TypeVar
 from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Text
 from raftkv.client.for_recipes import Decoder, to_bytes
 from raftkv.recipes.support.failures import TroubleLog
+from raftkv.recipes.support.layered_mapping import LayeredMapping
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.worker import Worker
 
@@ -31,7 +32,7 @@ class FollowedKeys:
     """One *state* that `follow` yields: the keys at one revision, and the changes since the previous state."""
 
     items: Mapping[bytes, KeyValue]
-    """All keys that exist, by name."""
+    """All keys that exist, by name. The mapping is read-only, and later changes do not alter it."""
     changed: tuple[KeyValue, ...]
     """The keys that were written since the previous state. In the first state, all keys."""
     deleted: tuple[bytes, ...]
@@ -70,14 +71,16 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
     check_client(client, AsyncClient)
     with TroubleLog(f"raftkv follow {key!r}", "sees no changes for now").reporting_outages(client, key):
         async with aclosing(follow_in_place(client, key, prefix=prefix)) as states:
+            items: LayeredMapping[bytes, KeyValue] = LayeredMapping({})
             async for state in states:
-                yield replace(state, items=dict(state.items))
+                items = items.after_change(state.items, [*state.deleted, *(item.key for item in state.changed)])
+                yield replace(state, items=items)
 
 
 async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys]:
-    """Yield the same states as `follow`, but update one shared `items` dict in place instead of copying it.
+    """Yield the same states as `follow`, but update one shared `items` dict in place.
 
-    The cost of a change therefore does not grow with the number of keys. The caller must log outages itself.
+    A state is therefore valid only until the next one. The caller must log outages itself.
     """
     items: dict[bytes, KeyValue] = {}
     read_result = await client.range(key, prefix=prefix, serializable=False)

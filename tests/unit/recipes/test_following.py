@@ -8,6 +8,7 @@ whose value is None, and compacts the history. A watch then cannot resume, so `f
 from __future__ import annotations
 
 import asyncio
+import pickle
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Any
@@ -61,6 +62,30 @@ async def test_each_revision_gives_one_state(make: Make) -> None:
     assert third.get(b"config/a") is None
     # Later changes have not altered the first state.
     assert values(first) == {"config/a": "1"}
+
+
+async def test_kept_states_of_a_large_prefix_do_not_change(make: Make) -> None:
+    """The states share their unchanged keys. They are examined only after all forty changes."""
+    client = make()
+    now = {f"config/{number:03}": "old" for number in range(100)}
+    await client.commit(Branches((), tuple(Put(key, text) for key, text in now.items())))
+    async with aclosing(follow(client, "config/")) as states:
+        kept = [(await next_of(states), dict(now))]
+        for number in range(40):
+            # The keys from 100 on are new, and some keys are deleted and later written again.
+            key = f"config/{90 + number * 7 % 16:03}"
+            if number % 3 == 0 and key in now:
+                await client.delete(key)
+                del now[key]
+            else:
+                await client.put(key, str(number))
+                now[key] = str(number)
+            kept.append((await next_of(states), dict(now)))
+    for state, expected in kept:
+        assert values(state) == expected
+        assert len(state.items) == len(expected)
+        assert (state.get("config/090") is not None) == ("config/090" in expected)
+        assert pickle.loads(pickle.dumps(state)) == state
 
 
 async def test_a_single_key_is_followed(make: Make) -> None:
