@@ -254,6 +254,11 @@ class NodeApi:
         return self._read_probe.is_excused
 
     @property
+    def has_writes_in_flight(self) -> bool:
+        """Whether the log has entries that are not applied yet, and there is a leader that can commit them."""
+        return self._raft.log.last > self.machine.applied_index and self.leader != 0
+
+    @property
     def conf(self) -> ConfState:
         """The members of the cluster, as of the last entry that this node has applied."""
         return self._raft.conf

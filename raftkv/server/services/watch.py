@@ -68,6 +68,7 @@ class WatchService:
         self._node = node
         self._access = access  # authentication and permissions
         self._hub = hub
+        hub.has_writes_in_flight = lambda: node.has_writes_in_flight
         self._writers = WriterQueue(asyncio.get_running_loop().call_soon)
         self._limits = request_limits(node.config)
         # Encoded response headers, by (revision, term, leader).

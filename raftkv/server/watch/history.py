@@ -7,8 +7,9 @@ A *chunk* is the unit of reading: a run of consecutive revisions, read once for 
 A revision that is too large for a chunk is *packed*: its events are encoded at once, and kept in no other form.
 A *slice* is the unit of rate limiting: the work of reading and delivering about `SLICE_BYTES` of changes.
 
-Sending a thousand clients their whole backlog at once would delay puts. So while the node is receiving writes, it
-pauses after each slice.
+Sending a thousand clients their whole backlog at once would delay puts. So while the node is *busy* with writes, it
+pauses after each slice. It is busy while a write is in flight, and afterwards for a time that grows with the number of
+recent writes.
 """
 
 from __future__ import annotations
@@ -89,8 +90,13 @@ With a fixed pause, the catch-up rate would stay capped, and even a fast client 
 faster than that cap.
 """
 
+BUSY_PER_WRITE_S = 0.01
+"""Each applied write extends the rate limiting by this time.
+
+From 100 writes a second on, the rate limiting therefore never ends, but a trickle leaves most of the time unlimited.
+"""
 BUSY_AFTER_WRITE_S = 0.25
-"""Rate limiting stays in effect for this long after the last write."""
+"""Rate limiting stays in effect for at most this long after the last write."""
 
 
 class HistoryPacer:
@@ -100,8 +106,9 @@ class HistoryPacer:
     watches receive the same events.
     """
 
-    def __init__(self, time: Callable[[], float]) -> None:
+    def __init__(self, time: Callable[[], float], has_writes_in_flight: Callable[[], bool]) -> None:
         self._time = time
+        self._has_writes_in_flight = has_writes_in_flight
         self._busy_until = 0.0
         self._paused_until = 0.0
         # The time since which there have always been watches that are catching up, or infinity while there are none.
@@ -116,9 +123,10 @@ class HistoryPacer:
         """Record whether there are unsynced watches now."""
         self._unsynced_since = min(self._unsynced_since, self._time()) if any_unsynced else float("inf")
 
-    def on_write(self) -> None:
-        """Record that the node has applied a write."""
-        self._busy_until = self._time() + BUSY_AFTER_WRITE_S
+    def on_writes(self, count: int) -> None:
+        """Record that the node has applied `count` writes."""
+        now = self._time()
+        self._busy_until = min(max(self._busy_until, now) + count * BUSY_PER_WRITE_S, now + BUSY_AFTER_WRITE_S)
 
     def count_delivered(self, size: int) -> None:
         """Count `size` bytes as delivered."""
@@ -155,7 +163,9 @@ class HistoryPacer:
     def pause_s(self) -> float:
         """Return the number of seconds to wait before delivering more history."""
         now = self._time()
-        return max(0.0, self._paused_until - now) if now < self._busy_until else 0.0
+        # The rate of writes alone would miss a writer that is slow only because of its disk, or of this catching up.
+        is_busy = now < self._busy_until or self._has_writes_in_flight()
+        return max(0.0, self._paused_until - now) if is_busy else 0.0
 
 
 Shape = tuple[bytes, bytes | None, bool, bool, bool]

@@ -249,8 +249,10 @@ class WatchHub:
         self._read_alone: set[Watcher] = set()
         # The blocked watches, grouped by their full sink.
         self._blocked: dict[Sink, dict[Watcher, None]] = {}
+        self.has_writes_in_flight: Callable[[], bool] = lambda: False
+        """Returns whether writes are waiting to be applied, which slows down catching up. The Watch service sets it."""
         # The pacer limits the rate of deliveries to unsynced watches.
-        self._pacer = HistoryPacer(loop.time)
+        self._pacer = HistoryPacer(loop.time, lambda: self.has_writes_in_flight())
         # The chunk that is currently being delivered.
         self._delivery: ChunkDelivery | None = None
         # The number of times that watches have been chosen for a chunk of history.
@@ -353,7 +355,7 @@ class WatchHub:
         if revision < first_revision:
             return
         self.revision = revision
-        self._pacer.on_write()
+        self._pacer.on_writes(revision - first_revision + 1)
         if self._sorting is None and not self._deliver_at_once(first_revision, revision):
             self._begin_sorting(machine.reader(machine.view()), first_revision, revision)
 

@@ -358,14 +358,52 @@ def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once(
         assert len(client.events[0]) == 50
 
 
+@pytest.mark.parametrize(
+    ("interval_s", "writes_at_once", "paused_share"),
+    [(0.125, 1, 0.08), (0.01, 1, 1.0), (0.001, 1, 1.0), (0.2, 20, 1.0), (1.0, 10_000, 0.25)],
+    ids=["a trickle", "100 a second", "1,000 a second", "batches on a slow disk", "rare bursts"],
+)
+def test_the_share_of_time_with_pauses_grows_with_the_writes(
+    interval_s: float, writes_at_once: int, paused_share: float
+) -> None:
+    """For two seconds, a slice is delivered in each millisecond, and the test counts those that a pause follows."""
+    now = 0.0
+    pacer = HistoryPacer(lambda: now, has_writes_in_flight=lambda: False)
+    paused = 0
+    for millisecond in range(2_000):
+        now = millisecond / 1000
+        if millisecond % round(interval_s * 1000) == 0:
+            pacer.on_writes(writes_at_once)
+        pacer.count_delivered(SLICE_BYTES)
+        pacer.end_step()
+        paused += pacer.pause_s() > 0
+    assert paused / 2_000 == pytest.approx(paused_share, abs=0.01)
+
+
+def test_history_is_delivered_slowly_while_a_write_is_in_flight() -> None:
+    """Fifty watches catch up on 32 kB each, while a write takes long to commit. No other write has come for a while."""
+    node = SteppedHub(loop_revisions_max=1_000)
+    for number in range(50):
+        node.put(b"%d" % number, bytes(32_000))
+    node.hub.has_writes_in_flight = lambda: True
+    for number in range(50):
+        CheckingStream(node).watch(b"%d" % number, start_revision=2)
+    node.steps.run(5 * PAUSE_S)
+    assert 0 < node.hub.buffered_bytes <= 6 * (SLICE_BYTES + 33_000)
+    # The rest follows when the current pause has ended.
+    node.hub.has_writes_in_flight = lambda: False
+    node.steps.run(2 * PAUSE_S)
+    assert node.hub.behind_count == 0
+
+
 def test_the_longer_a_watch_is_unsynced_the_shorter_are_the_pauses() -> None:
     """With a fixed pause, a client that is fast enough for the writes might never catch up."""
     now = 0.0
-    pacer = HistoryPacer(lambda: now)
+    pacer = HistoryPacer(lambda: now, has_writes_in_flight=lambda: False)
 
     def pause_s() -> float:
         """Deliver one slice during writes, and return the pause that follows."""
-        pacer.on_write()
+        pacer.on_writes(1)
         pacer.set_any_unsynced(True)
         pacer.count_delivered(SLICE_BYTES)
         pacer.end_step()
