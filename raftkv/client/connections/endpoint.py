@@ -157,6 +157,11 @@ class Endpoint(Node):
         """The channel's current connection, or None. It is always None with grpc.aio, which hides it."""
         return cast("Channel", self.channel).connection if self.uses_builtin_rpc else None
 
+    @property
+    def lasting_call_count(self) -> int:
+        """The number of open calls for watches and waits for locks, including those on overflow connections."""
+        return len(self._carriers)
+
     def is_ready(self) -> bool:
         """Return whether the channel is connected. This check takes only 0.1 µs."""
         return self._get_state() is READY

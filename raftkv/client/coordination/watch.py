@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, Literal, Self, TypeAlias
 from raftkv._pb import watch_pb2
 from raftkv.client.coordination.watch_start import PinnedStart, WatchStart
 from raftkv.client.coordination.watch_stream import WATCH_CLOSED_MESSAGE, WatchQueue, WatchStream, find_watch_group
+from raftkv.client.coordination.watch_turns import WatchTurns
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidRequest
 from raftkv.client.keys import Namespace, Text, encoding_error
@@ -35,7 +36,7 @@ __all__ = ["FILTERS", "WATCH_ID", "Filter", "Watch", "WatchCalls", "WatchStream"
 
 Filter: TypeAlias = Literal["noput", "nodelete"]
 FILTERS: Final = {"noput": watch_pb2.WatchCreateRequest.NOPUT, "nodelete": watch_pb2.WatchCreateRequest.NODELETE}
-# All watches can use the same id, because each gRPC stream carries only one watch.
+# The id of a watch that has a gRPC stream of its own. A stream with several watches gives each another id.
 WATCH_ID: Final = 1
 
 
@@ -76,6 +77,8 @@ class WatchCalls:
                 cases, read the keys again.
             InvalidRequest: the server permanently rejected the watch.
             DeadlineExceeded: on entering, if no node created the watch in time. This is a subclass of `Unavailable`.
+            Overloaded: on entering, if the nodes have reached a limit on watches, which the error names. Without a
+                timeout or without a block, the watch waits for room instead.
             Closed: the client was closed before the watch began. If it is closed later, the iteration ends.
 
         Same as etcd v3 `Watch`.
@@ -212,13 +215,17 @@ class Watch:
             ready_by = asyncio.get_running_loop().time() + self._create_timeout_s - self._start_point.recent_wait_s()
         if queue.stream is not None:
             queue.stream.ready_by = math.inf if ready_by is None else ready_by
+            queue.stream.fails_at_limit = ready_by is not None and not queue.ready.is_set()
         try:
             async with pool.shutdown, asyncio.timeout_at(ready_by):
                 # Wait until a node has created the watch, or the watch has ended.
                 await queue.ready.wait()
         except TimeoutError:
+            text = f"no node created the watch in time: {', '.join(pool.addresses)}"
+            if waiting_count := pool.shared(WatchTurns).waiting_count:
+                text += f"; {waiting_count} watches are waiting to start, so open fewer at once or allow more time"
             await self.aclose()
-            text = pool.outages.cause() or f"no node created the watch in time: {', '.join(pool.addresses)}"
+            text = pool.outages.cause() or text
             raise DeadlineExceeded(text, code="UNREACHABLE") from None
         except BaseException:
             await self.aclose()

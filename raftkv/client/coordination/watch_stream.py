@@ -15,6 +15,9 @@ resumes on its own stream, and rejoins the shared stream once it has caught up.
 
     own stream --caught up--> shared stream --queue full--> no stream --queue drained--> own stream
 
+If a client has very many different watches, a stream uses a *lane* of a common gRPC stream in place of a whole one; see
+`watch_multiplexer`.
+
 A node creates a watch at its own revision, which may be behind writes that the leader has already acknowledged. So a
 new stream without a start revision then reads the cluster's revision, and drops the events up to it; see `_find_start`.
 
@@ -55,7 +58,10 @@ from raftkv.client.connections.node import ServerKind
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tasks import is_background
 from raftkv.client.coordination.silence import SilenceTimer, hedged
+from raftkv.client.coordination.watch_limits import WatchLimitLog, fault_from_refusal, is_watch_limit, naming_the_limit
+from raftkv.client.coordination.watch_multiplexer import Lane, Multiplexer, send_first_request
 from raftkv.client.coordination.watch_probes import WatchProbes
+from raftkv.client.coordination.watch_turns import WatchTurns
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
 from raftkv.client.keys import Namespace
 from raftkv.client.methods import RANGE, WATCH
@@ -67,8 +73,7 @@ from raftkv.rpc.grpc_library import grpc
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
     from raftkv.client.connections.pool_slot import PoolSlot
-
-    _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
+    from raftkv.client.coordination.watch_multiplexer import WatchCall
 
 # A watch's queue is full when it holds this many unread batches.
 QUEUE_BATCHES_MAX: Final = 16
@@ -267,6 +272,8 @@ class WatchStream:
         address: the address of the node that serves the stream now; "" while there is none.
         failure: why the stream ended.
         ready_by: the `loop.time()` at which the program stops waiting for the watch to be created.
+        fails_at_limit: whether the stream fails if no node has room for it, instead of waiting. It becomes False when
+            a node has created the watch.
     """
 
     # `start` sets `_pool` and `_retries`, because the client may replace its pool before a watch begins.
@@ -288,14 +295,15 @@ class WatchStream:
         self.address = ""
         self.failure: RaftkvError | None = None
         self.ready_by = math.inf
+        self.fails_at_limit = False
         self._pool_slot = pool_slot
         self._namespace = namespace
         self._request = request
         self._queues: dict[WatchQueue, None] = {}  # an ordered set
         # The function that cancels the `_run` task. `start` sets it.
         self._cancel: Callable[[], None] = lambda: None
-        # The current gRPC stream and the endpoint of its node.
-        self._connection: tuple[_Stream, Endpoint] | None = None
+        # The current gRPC stream or lane, and the endpoint of its node.
+        self._connection: tuple[WatchCall | Lane, Endpoint] | None = None
         # The task that is writing a progress request. There is at most one, because gRPC allows one write at a time on
         # a stream.
         self._progress_write: asyncio.Task[None] | None = None
@@ -405,24 +413,33 @@ class WatchStream:
     async def _run(self) -> None:
         pool = self._pool
         retries = self._retries
+        # The endpoints that have just refused the watch, because they have reached a limit on watches.
+        full: tuple[Endpoint, ...] = ()
         try:
             while self.failure is None:
-                await pool.login.ensure_logged_in()
-                endpoint, carrier = await pool.overflow.pick(RoutingPurpose.STALE_READ, retries.tried)
+                endpoint, carrier = await pool.shared(WatchTurns).pick(retries.tried + full)
                 with Attempt(pool, endpoint, carrier=carrier) as attempt:
                     fault = await self._watch_at(attempt, carrier)
-                    # No fault means that the stream was silent for too long. Reopen it without reporting a failed
-                    # attempt, because a healthy node may be silent too.
+                    # No fault means that the stream was silent for too long, or that its lane has overflowed. Reopen it
+                    # without reporting a failed attempt, because both happen with a healthy node too.
                     if fault is None:
                         continue
                     will_log_in = attempt.failed(fault)
                 count = retries.count + 1
-                if fault.kind.is_final and not will_log_in:
+                is_at_limit = is_watch_limit(fault)
+                if is_at_limit and endpoint not in full and pool.view.has_alternative((*full, endpoint)):
+                    attempt.report("Watch", fault, count, delay_s=0.0)
+                    full += (endpoint,)
+                    continue
+                full = ()
+                if (fault.kind.is_final and not will_log_in) or (is_at_limit and self.fails_at_limit):
                     attempt.report("Watch", fault, count, delay_s=None)
                     self.failure = error_from_fault(fault, endpoint=attempt.endpoint.address, attempts=1)
                     if isinstance(self.failure, PermissionDenied):
                         self.failure.keys = (self._request.key,)
                 elif self.failure is None:
+                    if is_at_limit:
+                        pool.shared(WatchLimitLog).add(fault, endpoint)
                     attempt.report("Watch", fault, count, pause_s := retries.stream_pause_s(fault, attempt.endpoint))
                     await asyncio.sleep(pause_s)
         except RaftkvError as error:
@@ -436,39 +453,49 @@ class WatchStream:
             queue.on_stream_ended(self.failure or Closed(WATCH_CLOSED_MESSAGE))
 
     async def _watch_at(self, attempt: Attempt, carrier: Endpoint) -> Fault | None:
-        """Open a gRPC stream and read it until it ends. Return its fault, or None if it was silent for too long."""
-        endpoint = attempt.endpoint
-        call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata, carrier)
-        self._connection = (call, endpoint)
+        """Create the watch on a node, and read its responses until they end.
+
+        Return the fault, or None if the watch should be reopened although nothing has failed.
+        """
         self._fragments.clear()
         # `hidden_revision` is the revision of the last progress report that was hidden from the readers. Resume at that
         # revision and not at the following one, which may not exist yet: etcd does not respond to progress requests for
         # a watch that starts in the future.
         self._request.start_revision = max(self.next_revision, self._probes.hidden_revision)
+        lane = self._pool.shared(Multiplexer).open_lane(attempt, carrier, self._request, self._probes)
+        try:
+            return await (self._watch_on_call(attempt, carrier) if lane is None else self._watch_on_lane(attempt, lane))
+        except grpc.aio.AioRpcError as error:
+            fault = fault_from_rpc_error(error)
+            is_wrong_address = fault.http_status == HTTPStatus.NOT_FOUND and not has_worked(self._pool.view)
+            return as_unimplemented(fault) if is_wrong_address else naming_the_limit(fault)
+        finally:
+            self.address = ""
+            self._connection = None
+
+    async def _watch_on_lane(self, attempt: Attempt, lane: Lane) -> Fault | None:
+        self._connection = (lane, attempt.endpoint)
+        try:
+            while (response := await lane.read()) is not None:
+                if fault := await self._receive(response, attempt, silence=None):
+                    return fault
+            return None if lane.has_overflowed else STREAM_ENDED
+        finally:
+            lane.cancel()
+
+    async def _watch_on_call(self, attempt: Attempt, carrier: Endpoint) -> Fault | None:
+        endpoint = attempt.endpoint
+        call: WatchCall = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata, carrier)
+        self._connection = (call, endpoint)
         silence = SilenceTimer(self._pool, endpoint, call, self._probes.timeout_s(may_lag=False), self._probe)
         progress_task: asyncio.Task[None] | None = None
         try:
             await self._send_request(call)
             if not self._pool.view.is_raftkv:
                 progress_task = asyncio.create_task(self._poll_progress(endpoint), name="raftkv watch progress")
-            while self.failure is None:
-                response = await call.read()
-                if not isinstance(response, watch_pb2.WatchResponse):
-                    break
-                attempt.answered(response.header)
-                is_for_readers = self._probes.on_response(response, endpoint.clock())
-                silence.on_response(self._probes.timeout_s(may_lag=self.next_revision <= response.header.revision))
-                if (
-                    response.canceled
-                    and (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS
-                ):
+            while isinstance(response := await call.read(), watch_pb2.WatchResponse):
+                if fault := await self._receive(response, attempt, silence):
                     return fault
-                if is_for_readers and not await self._handle(response, endpoint.address):
-                    break
-        except grpc.aio.AioRpcError as error:
-            fault = fault_from_rpc_error(error)
-            is_wrong_address = fault.http_status == HTTPStatus.NOT_FOUND and not has_worked(self._pool.view)
-            return as_unimplemented(fault) if is_wrong_address else fault
         except asyncio.InvalidStateError:
             # The call ended before the first write.
             pass
@@ -479,16 +506,32 @@ class WatchStream:
             # The pool abandoned the stream, because the node became unresponsive or stopped serving.
         finally:
             silence.stop()
-            self.address = ""
             for task in (progress_task, self._progress_write):
                 if task is not None:
                     task.cancel()
-            self._connection = self._progress_write = None
+            self._progress_write = None
             endpoint.close_stream(call)
         if not silence.has_expired:
             return STREAM_ENDED
         LOG.debug("raftkv client: reopening a watch that is silent at %s", endpoint.address)
         self._probes.on_timeout(endpoint.clock())
+        return None
+
+    async def _receive(
+        self, response: watch_pb2.WatchResponse, attempt: Attempt, silence: SilenceTimer | None
+    ) -> Fault | None:
+        """Take in one response. Return a fault if the watch cannot go on at this node."""
+        endpoint = attempt.endpoint
+        attempt.answered(response.header)
+        is_for_readers = self._probes.on_response(response, endpoint.clock())
+        if silence is not None:
+            silence.on_response(self._probes.timeout_s(may_lag=self.next_revision <= response.header.revision))
+        if response.canceled:
+            fault = fault_from_refusal(response.cancel_reason) or fault_from_cancel_reason(response.cancel_reason)
+            if fault.kind in AUTH_FAULT_KINDS or is_watch_limit(fault):
+                return fault
+        if is_for_readers and not await self._handle(response, endpoint.address):
+            return STREAM_ENDED
         return None
 
     def _probe(self) -> bool:
@@ -533,6 +576,9 @@ class WatchStream:
         call, endpoint = self._connection
         if not (self._pool.view.is_raftkv or endpoint.reports_progress):
             return False
+        if isinstance(call, Lane):
+            call.request_progress()
+            return True
 
         async def write() -> None:
             # Ignore a failed write, because the task that reads the stream also notices that the call has ended.
@@ -543,22 +589,9 @@ class WatchStream:
             self._progress_write = asyncio.create_task(write(), name="raftkv watch progress")
         return True
 
-    async def _send_request(self, call: _Stream) -> None:
+    async def _send_request(self, call: WatchCall) -> None:
         """Send the request that creates the watch. This must happen before anything reads from `call`."""
-        write_task = asyncio.ensure_future(call.write(watch_pb2.WatchRequest(create_request=self._request)))
-
-        def cancel(_: object) -> None:
-            write_task.cancel()
-
-        # In grpc.aio, a write waits forever if the call ends before its metadata was sent.
-        call.add_done_callback(cancel)
-        try:
-            await write_task
-        except asyncio.CancelledError:
-            if being_cancelled() or call.cancelled():
-                raise
-            # Reading from the ended call raises its error.
-            await call.read()
+        await send_first_request(call, watch_pb2.WatchRequest(create_request=self._request))
 
     async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
         """Handle a response of the node at `address`. Returns False if the node has cancelled the watch."""
@@ -583,6 +616,7 @@ class WatchStream:
                 return False
             revision = response.header.revision if self.next_revision else await self._find_start(response)
             self._retries.reset()
+            self.fails_at_limit = False
             self.address = address
             self._on_created(revision)
             return True

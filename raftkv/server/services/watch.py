@@ -18,6 +18,7 @@ from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from raftkv.common.watch_limits import KEY_BYTES_MAX, KEYS_TOO_LARGE, STREAMS_MAX, TOO_MANY_WATCHES, WATCHES_MAX
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.load.limits import request_limits
@@ -27,18 +28,11 @@ from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.load_limits import LoadLimits
 from raftkv.server.services.methods import Service, ServiceMethod, Stream, requires_leader
 from raftkv.server.services.watch_writer import WatchWriter, WriterQueue
-from raftkv.server.settings.config import MIB
 from raftkv.server.watch.buffers import STREAM_BYTES_MAX, StreamBuffer
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.layout.keys import key_interval
 from raftkv.state.results import Refused
 from raftkv.state.validate import DEFAULT_LIMITS, InvalidRequest, RequestLimits, check_watch
-
-STREAMS_MAX = 10_000
-WATCHES_MAX = 200_000
-"""A node rejects streams beyond `STREAMS_MAX` and watches beyond `WATCHES_MAX`."""
-KEY_BYTES_MAX = 256 * MIB
-"""The node rejects new watches once the total length of all watched keys reaches this limit."""
 
 MANY_WATCHES = 1_000
 REPORTS_PER_STEP = 100
@@ -56,8 +50,6 @@ INVALID_ID = -1
 DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE = "mvcc: watcher range is empty"
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
-TOO_MANY_WATCHES = f"raftkv: too many watches on this node; the limit is {WATCHES_MAX}"
-KEYS_TOO_LARGE = f"raftkv: the keys watched on this node have reached the limit of {KEY_BYTES_MAX // MIB} MiB in total"
 
 
 class WatchService:
@@ -398,9 +390,13 @@ class _Watches:
         This generator yields after each watch, so that the caller can spread the work over several event-loop
         iterations.
         """
+        # One busy watch can fill the buffer, which must not cost the stream's quiet watches their reports. A client
+        # that has stopped reading still gets at most one round of reports beyond the buffer's limit.
+        may_overfill = not self._buffer.has_queued_reply()
         for watch_id in list(self._resumable):
             revision = self._revision()
-            is_due = self._resumable.get(watch_id, revision) < revision and self._buffer.free_bytes() > 0
+            has_room = may_overfill or self._buffer.free_bytes() > 0
+            is_due = self._resumable.get(watch_id, revision) < revision and has_room
             if is_due and self._hub.is_up_to_date(self._by_id[watch_id]):
                 self._resumable[watch_id] = revision
                 # Newer events must not be added to responses that are queued before the progress report.

@@ -229,6 +229,10 @@ class StreamBuffer:
         """Return whether the watch has a queued response that is not full yet."""
         return watch in self._open_responses
 
+    def has_queued_reply(self) -> bool:
+        """Return whether a response without events is queued."""
+        return any(isinstance(response, bytes) for response in self.responses)
+
     def pop(self) -> Iterable[Payload]:
         """Dequeue the next response and return its serialized fragments (usually one), or () if there is none."""
         if not self.responses:
