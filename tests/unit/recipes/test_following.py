@@ -18,6 +18,7 @@ import pytest
 from raftkv.client import Closed, Delete, Put, RangeResult, Unavailable
 from raftkv.client.txn import Branches
 from raftkv.recipes import FollowedKeys, follow
+from raftkv.recipes.support.layered_mapping import LayeredMapping
 from tests.support.waiting import eventually
 from tests.unit.recipes.store import CountingClient, Store
 
@@ -82,6 +83,7 @@ async def test_kept_states_of_a_large_prefix_do_not_change(make: Make) -> None:
                 now[key] = str(number)
             kept.append((await next_of(states), dict(now)))
     for state, expected in kept:
+        assert isinstance(state.items, LayeredMapping)
         assert values(state) == expected
         assert len(state.items) == len(expected)
         assert (state.get("config/090") is not None) == ("config/090" in expected)
