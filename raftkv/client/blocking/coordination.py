@@ -780,6 +780,8 @@ class BlockingCoordination(Wrapper):
                 cases, read the keys again.
             InvalidRequest: the server permanently rejected the watch.
             DeadlineExceeded: on entering, if no node created the watch in time. This is a subclass of `Unavailable`.
+            Overloaded: on entering, if the nodes have reached a limit on watches, which the error names. Without a
+                timeout or without a block, the watch waits for room instead.
             Closed: the client was closed before the watch began. If it is closed later, the iteration ends.
 
         Same as etcd v3 `Watch`.

@@ -114,7 +114,8 @@ class Lane:
     Attributes:
         probes: the state of the watch's liveness probes. The trunk does the probing for all its lanes.
         unread_bytes: the approximate memory of the unread responses.
-        has_overflowed: whether the lane has ended because its reader was too slow.
+        was_given_up: whether the client has ended the lane although no failure was seen, because the lane overflowed or
+            the trunk was silent for too long.
     """
 
     __slots__ = (
@@ -123,9 +124,9 @@ class Lane:
         "_has_ended",
         "_trunk",
         "_unread",
-        "has_overflowed",
         "probes",
         "unread_bytes",
+        "was_given_up",
         "watch_id",
     )
 
@@ -133,7 +134,7 @@ class Lane:
         self.watch_id: Final = watch_id
         self.probes: Final = probes
         self.unread_bytes = 0
-        self.has_overflowed = False
+        self.was_given_up = False
         self._trunk: Final = trunk
         self._unread: Final[deque[tuple[WatchResponse, int]]] = deque()
         self._arrival: asyncio.Future[None] | None = None
@@ -166,7 +167,7 @@ class Lane:
     def put(self, response: WatchResponse) -> None:
         """Add a response for the reader, or end the lane if it overflows."""
         if self.unread_bytes >= LANE_BYTES_MAX:
-            self.has_overflowed = True
+            self.was_given_up = True
             self.cancel()
             return
         size = response.ByteSize() + RESPONSE_OVERHEAD_BYTES
@@ -320,6 +321,7 @@ class _Trunk:
         self._close()
         for lane in self._lanes.values():
             if self._silence.has_expired:
+                lane.was_given_up = True
                 lane.probes.on_timeout(self._endpoint.clock())
             lane.end(error)
         self._lanes.clear()

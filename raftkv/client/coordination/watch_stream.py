@@ -479,7 +479,7 @@ class WatchStream:
             while (response := await lane.read()) is not None:
                 if fault := await self._receive(response, attempt, silence=None):
                     return fault
-            return None if lane.has_overflowed else STREAM_ENDED
+            return None if lane.was_given_up else STREAM_ENDED
         finally:
             lane.cancel()
 

@@ -152,6 +152,7 @@ async def test_watches_on_a_common_stream_leave_a_frozen_node_behind_a_proxy(vir
         proxy.freeze()
         await write_all(proxy.direct, 6, "later")
         await assert_each_gets(watches, "later")
+    assert proxy.failed_attempts == []
     await proxy.close()
 
 
