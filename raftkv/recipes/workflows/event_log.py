@@ -39,11 +39,13 @@ from raftkv.client import (
     Key,
     KeyValue,
     LockLost,
+    OutcomeUnknown,
     Put,
     RaftkvError,
     RequestTooLarge,
     Text,
     TimeoutArg,
+    Unavailable,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline
 from raftkv.recipes.support.codec import Codec, encode, for_lists, has_joinable_lists, join_lists
@@ -249,7 +251,11 @@ class EventLog(Named):
             result = await commit_with_retries(self._client, branches, guards)
         except LockLost:
             # One of `guards` failed, but an earlier try may have committed while the lock was still held.
-            stored_batch = await self._client.get(batch_put.key, serializable=False)
+            try:
+                stored_batch = await self._client.get(batch_put.key, serializable=False)
+            except Unavailable as error:
+                text = f"log {self._name!r}: the lock is lost, and an earlier attempt may have appended the events"
+                raise OutcomeUnknown(text, code=error.code) from error
             if stored_batch is None or stored_batch.value != batch_put.value:
                 raise
             return None

@@ -429,6 +429,22 @@ async def test_after_a_lost_answer_a_shared_append_recognizes_its_batch(client):
     assert await LOG.count(client) == 4
 
 
+async def test_an_append_that_cannot_look_for_its_batch_has_an_unknown_outcome(client, other, monkeypatch):
+    """The first attempt is executed, but its answer is lost. The second finds the lock lost. Then the cluster fails."""
+
+    async def fail(*_, **__):
+        raise Unavailable("the cluster is down")
+
+    client.delay_s, client.answers_to_lose = 1, 1
+    monkeypatch.setattr(client, "get", fail)
+    async with other.lock("lock") as lock:
+        append = asyncio.create_task(LOG.call(client, guards=lock.guard()))
+        await asyncio.sleep(0.5)
+
+    assert await outcomes(append) == [OutcomeUnknown]
+    assert await LOG.count(other) == 1
+
+
 # --- the end of a client or a task ------------------------------------------------------------------------------------
 
 
