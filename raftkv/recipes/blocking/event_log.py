@@ -88,6 +88,10 @@ class EventLog(Wrapper):
         `attempt` represents the current run of that step or function, and buffers its writes. The events are committed
         in the same transaction as the run's result. The commit fails if the log changes in the meantime. Call this
         method at most once per log and attempt.
+
+        Attempts in all processes therefore take turns. This call waits until the earlier attempts on this log have
+        ended, or have had 10 s each, so make it late in the function. It does not wait if it has an `expected_version`,
+        or if the attempt has its turn on a log whose name sorts later. `append` never waits for a turn.
         """
         with mutex_of(self._codec):
             body = self._wrapped._encode(events, expected_version)

@@ -13,8 +13,9 @@ import functools
 import uuid
 from typing import Any
 
-from raftkv.client import Comparison, ConfigError, Guard, Op
+from raftkv.client import AsyncClient, Comparison, ConfigError, Guard, Op, Text
 from raftkv.client.for_recipes import BaseLock, BlockingBaseLock, GuardArg, guard_of
+from raftkv.recipes.workflows.turns import Turns
 
 
 class Attempt:
@@ -50,6 +51,7 @@ class Attempt:
         self._queued_ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []
         self._locks: list[BaseLock[Any] | BlockingBaseLock] = []
+        self._turns = Turns()
         self._has_ended = False
 
     @functools.cached_property
@@ -98,6 +100,13 @@ class Attempt:
         """
         return self._guard
 
+    async def _take_turn(self, client: AsyncClient, log_name: Text) -> None:
+        """Wait for the earlier attempts that append to this log, and make later ones wait for this one."""
+        await self._turns.take(client, log_name)
+        # A step's thread may outlive its attempt.
+        if self._has_ended:
+            self._turns.end()
+
     def _check_open(self) -> None:
         if self._has_ended:
             raise ConfigError("attempt", "the attempt has finished and accepts no more writes or conditions")
@@ -108,6 +117,7 @@ class Attempt:
         The saga or `@once` calls this method when the attempt ends. It must run in the client's event loop.
         """
         self._has_ended = True
+        self._turns.end()
         while self._locks:
             # `abandon` starts the release, and does not wait for it.
             self._locks.pop().abandon()

@@ -6,7 +6,7 @@ the state together with its version.
 All keys are under `<name>/.log/`, where `<name>` is the log's name. The key `head` holds the version and time of the
 last event. The events of one write form a *batch*. A batch is one key under `events/`, named after the version of its
 last event. Batches are never overwritten, so compaction does not remove them. Every read uses a bounded key range, so
-its cost does not grow with the log.
+its cost does not grow with the log. The lock `turn` orders the calls of `append_with`; see `turns`.
 
 Concurrent appends that share a write also share its batch, because subscribers rely on at most one batch per revision.
 """
@@ -195,10 +195,17 @@ class EventLog(Named):
         `attempt` represents the current run of that step or function, and buffers its writes. The events are committed
         in the same transaction as the run's result. The commit fails if the log changes in the meantime. Call this
         method at most once per log and attempt.
+
+        Attempts in all processes therefore take turns. This call waits until the earlier attempts on this log have
+        ended, or have had 10 s each, so make it late in the function. It does not wait if it has an `expected_version`,
+        or if the attempt has its turn on a log whose name sorts later. `append` never waits for a turn.
         """
         return await self._append_with(attempt, self._encode(events, expected_version), len(events), expected_version)
 
     async def _append_with(self, attempt: Attempt, body: bytes, count: int, expected_version: int | None) -> int:
+        # A wait would only let the expected version pass.
+        if expected_version is None:
+            await attempt._take_turn(self._client, self._name)
         head = await self._read_head()
         self._check_expected(head, expected_version)
         conditions, puts = self._append_conditions_and_puts(head, count, body)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 from typing import TYPE_CHECKING
 
 from raftkv import AsyncClient, Put
-from raftkv.recipes import Saga, Step, StepAttempt, StepRefused
+from raftkv.recipes import EventLog, Saga, Step, StepAttempt, StepRefused
 from raftkv.recipes.workflows.saga.state import SagaState, from_json
 from tests.soak.applications.refusals import Refusal
 from tests.soak.applications.worker import OUTAGE, Application, Worker
@@ -27,6 +28,7 @@ class Orders(Application):
     def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._workers_order = self.draw.random() < 0.3  # whether they also call `run`
+        self._logs_charges = self.draw.random() < 0.5
         self._ids = map(str, itertools.count(1))
         self._accepted_at: dict[str, float] = {}  # by the saga's id
         # Every attempt at one step of one saga must get the same idempotency key.
@@ -44,6 +46,8 @@ class Orders(Application):
             if step.data["is_declined"]:
                 raise StepRefused("card declined")
             self._take_effect(step, "charge")
+            if self._logs_charges:
+                await EventLog(worker.client, self.name).append_with(step, step.saga_id)
 
         async def release(step: StepAttempt) -> None:
             self._take_effect(step, "release")
@@ -92,6 +96,10 @@ class Orders(Application):
     def check_results(self) -> None:
         states = self._states()
         self.require(self._accepted_at.keys() <= states.keys(), "a saga that was started does not exist")
+        batches = self.ledger.items(f"{self.name}/.log/events/").values()
+        logged = [id for batch in batches for id in json.loads(batch.value.partition(b"\n")[2])]
+        charged = [id for id in states if self._logs_charges and self.ledger.item(f"effects/{self.name}/{id}/charge")]
+        self.require(sorted(logged) == sorted(charged), f"the sagas {charged} were charged, but the log has {logged}")
         for id, state in states.items():
             effects = self.ledger.items(f"effects/{self.name}/{id}/")
             self.require(all(each.version == 1 for each in effects.values()), f"saga {id} has repeated a write")
