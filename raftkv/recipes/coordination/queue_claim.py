@@ -23,7 +23,6 @@ from raftkv.client import (
     InvalidRequest,
     Key,
     KeyValue,
-    LeaseNotFound,
     LockLost,
     Op,
     OutcomeUnknown,
@@ -38,8 +37,6 @@ from raftkv.client import (
 )
 from raftkv.client.for_recipes import (
     LeaseScope,
-    Loss,
-    LossCause,
     Role,
     SharedLease,
     is_closing,
@@ -68,14 +65,7 @@ from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLoc
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, quoted
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after
-from raftkv.recipes.support.transactions import (
-    Repeater,
-    commit_with_retries,
-    items_from_gets,
-    keep_room,
-    ranges_of,
-    write_timeout,
-)
+from raftkv.recipes.support.transactions import Repeater, items_from_gets, keep_room, ranges_of, write_timeout
 
 if TYPE_CHECKING:
     from raftkv.recipes.coordination.queue import Queue
@@ -97,16 +87,6 @@ class ClaimAcquisition(RecipeAcquisition):
     wait: TimedWait
     # The exception with which the claim's block has ended.
     error: BaseException | None = None
-
-    async def commit_bid(self, bid: Bid, branches: Branches) -> TxnResult:
-        """Commit the transaction of `bid`, and retry it while its outcome is unknown."""
-        if bid.is_plain or self._client.is_raftkv:
-            return await self.commit(branches)
-        # On etcd, a late copy of this bid could claim a second item once the first is done.
-        try:
-            return await commit_with_retries(self._client, branches, repeater=Repeater(self._client, self.key))
-        except LeaseNotFound:
-            raise self._record_loss(Loss(LossCause.LEASE_GONE, "its lease is gone")) from None
 
     async def _give_up(self, timeout: TimeoutArg) -> None:
         await self._end(has_failed=True, timeout=timeout)
@@ -335,9 +315,11 @@ class Claim(RecipeLock):
     async def _commit_claim(self, acquisition: ClaimAcquisition, bid: Bid) -> TxnResult:
         """Commit `bid`. Under a full quota, make room at the cost of records or of the default owner."""
         owner = acquisition.value = self._owner_or_process()
+        # A late copy of a bid that is not plain could claim a second item once the first is done.
+        repeater = None if bid.is_plain else Repeater(self._client, acquisition.key)
         try:
             with without_quota_wait():
-                return await acquisition.commit_bid(bid, self._claiming(acquisition, bid))
+                return await acquisition.commit(self._claiming(acquisition, bid), repeater)
         except QuotaExceeded:
             size = len(acquisition.key) + len(owner)
             deletions, is_spare_small = await find_room(self._client, self._queue._part, size)
@@ -347,7 +329,7 @@ class Claim(RecipeLock):
         # Above its quota, a queue has only the room of the previous claim, whose owner may have had a shorter name.
         if is_spare_small:
             acquisition.value = self._owner
-        return await acquisition.commit_bid(bid, self._claiming(acquisition, bid, deletions))
+        return await acquisition.commit(self._claiming(acquisition, bid, deletions), repeater)
 
     def _is_used_up(self, item: KeyValue) -> bool:
         """Return whether a free item has had all its deliveries."""

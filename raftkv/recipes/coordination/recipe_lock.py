@@ -50,7 +50,7 @@ from raftkv.client.for_recipes import (
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after, within
-from raftkv.recipes.support.transactions import write_timeout
+from raftkv.recipes.support.transactions import Repeater, write_timeout
 from raftkv.recipes.support.waiting import Deadline, is_delete, wait_for_event
 
 
@@ -117,15 +117,17 @@ class RecipeAcquisition(Acquisition):
             raise self._record_loss(KEY_GONE)
         self.fence = own_key_result.items[0].create_revision
 
-    async def commit(self, branches: Branches) -> TxnResult:
+    async def commit(self, branches: Branches, repeater: Repeater | None = None) -> TxnResult:
         """Commit an idempotent transaction, and retry it while its outcome is unknown.
 
-        It must be harmless if the cluster executes an earlier attempt late. Raises OutcomeUnknown after
-        `WRITE_ATTEMPTS_MAX` attempts, and LockLost if our lease is lost.
+        Pass a `repeater`, unless it is harmless if the cluster executes an earlier attempt late. Raises OutcomeUnknown
+        after `WRITE_ATTEMPTS_MAX` attempts, and LockLost if our lease is lost.
         """
         attempt = 0
         while True:
             try:
+                if repeater is not None:
+                    return await repeater.commit(branches)
                 return await self._client.commit(branches, guards=(), timeout=write_timeout(self._client, attempt))
             except OutcomeUnknown:
                 self.raise_if_lost()
