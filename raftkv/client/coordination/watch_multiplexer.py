@@ -45,10 +45,13 @@ if TYPE_CHECKING:
 
     WatchCall = grpc.aio.StreamStreamCall[WatchRequest, WatchResponse]
 
-OWN_STREAMS_MAX: Final = 200
+OWN_STREAMS_MAX: Final = 1000
+# A watch that starts more than this many revisions in the past would fill its trunk with history, and so delay the
+# other lanes. Such watches keep getting streams of their own up to twice `OWN_STREAMS_MAX`.
+REPLAY_REVISIONS_MIN: Final = 32
 LANES_MAX: Final = 250
-# A lane holds about as much as a full `WatchQueue` of a watch that is catching up.
-LANE_BYTES_MAX: Final = 256 * 1024
+# A lane holds about as much as the buffers of a stream do. An overflow is fatal to a watch if its history is compacted.
+LANE_BYTES_MAX: Final = 2 * 1024 * 1024
 # The approximate memory that a parsed response needs in addition to its encoded size.
 RESPONSE_OVERHEAD_BYTES: Final = 512
 PROGRESS_RETRY_S: Final = 0.5
@@ -87,7 +90,8 @@ class Multiplexer:
     ) -> Lane | None:
         """Create the watch on a trunk and return its lane, or return None if it should have a stream of its own."""
         view = self._pool.view
-        if attempt.endpoint.lasting_call_count < OWN_STREAMS_MAX or not view.is_raftkv:
+        replays = 0 < request.start_revision < view.highest_revision - REPLAY_REVISIONS_MIN
+        if attempt.endpoint.lasting_call_count < OWN_STREAMS_MAX * (2 if replays else 1) or not view.is_raftkv:
             return None
         # A watch that starts in the future would keep the node from answering the progress requests of its trunk.
         if request.start_revision > view.highest_revision + 1:

@@ -91,7 +91,7 @@ async def test_a_slow_reader_delays_no_other_watch_and_misses_nothing(virtual):
         watching(client, 4) as (_, _, slow, fast),
     ):
         for number in range(60):
-            await client.put("key2", f"{number:20000}")
+            await client.put("key2", f"{number:100000}")
             await client.put("key3", str(number))
             assert (await anext(fast)).text == str(number)
         # The client has cancelled the slow watch on the node, instead of buffering all its events.
@@ -100,6 +100,24 @@ async def test_a_slow_reader_delays_no_other_watch_and_misses_nothing(virtual):
         await client.put("key2", "last")
         assert (await anext(slow)).text == "last"
     assert failed_attempts == []
+
+
+async def test_a_reader_that_pauses_gets_the_events_that_are_compacted_meanwhile(virtual):
+    await virtual.start()
+    async with virtual.client() as client, watching(client, 3) as (_, _, paused):
+        for number in range(60):
+            await client.put("key2", f"{number:10000}")
+        await client.compact(client.revision)
+        assert [int((await anext(paused)).text) for _ in range(60)] == list(range(60))
+
+
+async def test_a_watch_that_replays_history_does_not_join_a_common_stream(virtual):
+    """Its history would hold up the other watches, which could then find their events compacted."""
+    [member] = await virtual.start()
+    async with virtual.client() as client, watching(client, 3):
+        await write_all(client, 40, "old")
+        async with client.watch("key", prefix=True, start_revision=1):
+            assert service_of(member).streams.calls.total == 4
 
 
 async def test_a_compacted_watch_fails_alone(virtual):
