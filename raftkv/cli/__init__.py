@@ -213,9 +213,9 @@ def run(arguments: list[str] | None = None) -> int:
         return 130
     except Exception as error:
         # Show an unhandled error to the user as one line, not as a traceback.
-        if standard_streams.is_broken_pipe(error):
-            # The reader, such as `head`, has exited. Discard the remaining output, or the flush at exit would fail.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        is_reader_gone = standard_streams.is_broken_pipe(error)
+        standard_streams.drop_unwritable_output()
+        if is_reader_gone:
             return 1
         if os.environ.get("RAFTKV_DEBUG"):
             raise

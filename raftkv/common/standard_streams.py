@@ -103,6 +103,14 @@ def _is_console(fd: int, add_mode: int = 0) -> bool:
     return False
 
 
+def drop_unwritable_output() -> None:
+    """Flush stdout. If its reader has gone or its disk is full, discard the rest, so that the exit does not fail."""
+    try:
+        sys.stdout.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
 def is_broken_pipe(error: Exception) -> bool:
     """Return whether `error` says that the reader of stdout has gone. Windows reports that as EINVAL."""
     if sys.platform == "win32" and type(error) is OSError and error.errno == errno.EINVAL and error.filename is None:

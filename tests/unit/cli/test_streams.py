@@ -37,3 +37,12 @@ def test_no_file_takes_the_place_of_a_stream(closed: str) -> None:
             "children inherit stderr": True,
         }
         assert told.read() == f"{list(expected.values())}done", done.stderr
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_output_that_cannot_be_written_gives_one_error(tmp_path, unbuffered: str) -> None:
+    """A limit of 0 on the size of files stands for a full disk."""
+    words = ["sh", "-c", 'ulimit -f 0; exec "$@" > out', "sh", sys.executable, "-B", "-m", "raftkv", "version"]
+    environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
+    done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (1, "Error: [Errno 27] File too large\n")
