@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 # A node does not confirm that it has accepted a `Lock` RPC. If the RPC has waited for this long before its node fails,
 # it counts as accepted, and the retry backoff is reset.
 ACCEPTED_AFTER_S: Final = 1.0
+WAITER_LIMITS: Final = ("lock_waiters_max", "lock_waiters_bytes_max")
 
 
 class WaitEnd(enum.Enum):
@@ -83,7 +84,8 @@ async def wait_on_server(context: ClientContext, name: bytes, lease: int, fence:
             will_log_in = attempt.failed(fault)
         if fault.code == "LEASE_EXPIRED":
             return WaitEnd.KEY_GONE
-        if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
+        # Do not wait for room among the node's waiters, because they may all be waiting for our turn to end.
+        if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER or fault.field in WAITER_LIMITS:
             attempt.report(LOCK.name, fault, retries.count + 1, delay_s=0.0)
             return WaitEnd.REFUSED
         if fault.kind.needs_other_endpoint and clock() > sent_at + ACCEPTED_AFTER_S:

@@ -14,6 +14,7 @@ import pytest
 from raftkv import LockLost, LockTimeout
 from raftkv.recipes import Bulkhead, Semaphore
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
+from raftkv.server.services import lock_queue
 from raftkv.server.services.lock_queue import LockQueue
 
 
@@ -189,3 +190,24 @@ async def test_waiters_for_permits_keep_their_order_when_their_node_dies(virtual
         await asyncio.sleep(2)
         assert [permit.held for permit in permits] == [True, False, True, False, False]
         await end(tasks)
+
+
+@pytest.mark.parametrize("kind", ["lock", "permit"])
+async def test_more_waiters_than_the_nodes_allow_are_all_served_in_order(virtual, monkeypatch, kind):
+    """A waiter that finds no room uses a watch. Otherwise later waiters could take all the room and wait for it."""
+    monkeypatch.setattr(lock_queue, "WAITERS_MAX", 2)
+    await virtual.start(3)
+    served = []
+
+    async def take_turn(lock):
+        async with lock:
+            served.append(lock)
+
+    async with contextlib.AsyncExitStack() as stack:
+        clients = await connected(stack, virtual, 14)
+        first, *locks = (each.lock("db") if kind == "lock" else Semaphore(each, "db", 1).permit() for each in clients)
+        async with asyncio.timeout(3), asyncio.TaskGroup() as tasks, first:
+            for lock in locks:
+                tasks.create_task(take_turn(lock))
+                await asyncio.sleep(0.05)
+    assert served == locks
