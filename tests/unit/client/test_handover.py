@@ -204,7 +204,7 @@ async def test_more_waiters_than_the_nodes_allow_are_all_served_in_order(virtual
             served.append(lock)
 
     async with contextlib.AsyncExitStack() as stack:
-        clients = await connected(stack, virtual, 14)
+        clients = await connected(stack, virtual, 40)
         first, *locks = (each.lock("db") if kind == "lock" else Semaphore(each, "db", 1).permit() for each in clients)
         async with asyncio.timeout(3), asyncio.TaskGroup() as tasks, first:
             for lock in locks:
