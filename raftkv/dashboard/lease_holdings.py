@@ -100,6 +100,8 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
             return _Holding("job", name, owner, queue)
         case [b"shards", b"shard", shard, _]:
             return _Holding("lock", name + b": " + unquote_to_bytes(shard), owner, queue)
+        case [b"log", b"turn", _]:
+            return _Holding("lock", name + b": turn to append", owner, queue)
         case [b"semaphore", b"place", _]:
             return _Holding("semaphore", name, owner, queue)
         case [b"bulkhead", service, b"place", _]:

@@ -267,6 +267,8 @@ async def _apply_rules(read: Read, name: bytes, queue: Row) -> Row:
             return {"name": title, "kind": "barrier", "limit": limit, "holding": min(limit, count) if has_begun else 0}
         case [b"queue" | b"priority-queue", b"line" | b"dlq-line" as line]:
             return {"name": title if line == b"line" else f"{title}: dead letters", "kind": "queue", "holding": 0}
+        case [b"log", b"turn"]:
+            return {"name": f"{title}: turn to append", "kind": "lock", "holding": 1}
         case [b"schedule", b"leader"]:
             return {"name": title, "kind": "schedule", "holding": 1}
         case [b"shards", b"shard", shard]:

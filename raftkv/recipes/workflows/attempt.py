@@ -100,12 +100,16 @@ class Attempt:
         """
         return self._guard
 
-    async def _take_turn(self, client: AsyncClient, log_name: Text) -> None:
-        """Wait for the earlier attempts that append to this log, and make later ones wait for this one."""
-        await self._turns.take(client, log_name)
+    async def _take_turn(self, client: AsyncClient, log_name: Text) -> tuple[Op, ...]:
+        """Wait for the earlier attempts that append to this log, and make later ones wait for this one.
+
+        Return the operations that end the turn with the commit.
+        """
+        ending = await self._turns.take(client, log_name)
         # A step's thread may outlive its attempt.
         if self._has_ended:
             self._turns.end()
+        return ending
 
     def _check_open(self) -> None:
         if self._has_ended:

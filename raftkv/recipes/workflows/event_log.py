@@ -204,13 +204,12 @@ class EventLog(Named):
 
     async def _append_with(self, attempt: Attempt, body: bytes, count: int, expected_version: int | None) -> int:
         # A wait would only let the expected version pass.
-        if expected_version is None:
-            await attempt._take_turn(self._client, self._name)
+        ending = await attempt._take_turn(self._client, self._name) if expected_version is None else ()
         head = await self._read_head()
         self._check_expected(head, expected_version)
         conditions, puts = self._append_conditions_and_puts(head, count, body)
         attempt.require(*conditions)
-        attempt.write(*puts)
+        attempt.write(*puts, *ending)
         return head.version + count
 
     def _encode(self, events: Sequence[object], expected_version: int | None) -> bytes:

@@ -15,7 +15,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.client import AsyncClient, RaftkvError, Text
+from raftkv.client import AsyncClient, Delete, RaftkvError, Text
 from raftkv.client.for_recipes import to_bytes, without_quota_wait
 from raftkv.recipes.support.names import recipe_key_prefix
 
@@ -31,8 +31,13 @@ class Turns:
         self._endings: dict[bytes, Callable[[], object]] = {}
         self._one_at_a_time = asyncio.Lock()
 
-    async def take(self, client: AsyncClient, log_name: Text) -> None:
-        """Wait for a log's turn, and keep it until `end`, or for `TURN_MAX_S`. Return without it if that fails."""
+    async def take(self, client: AsyncClient, log_name: Text) -> tuple[Delete, ...]:
+        """Wait for a log's turn, and keep it until `end`, or for `TURN_MAX_S`. Return without it if that fails.
+
+        Returns:
+            The operations for the attempt's commit. They end the turn, so that its key leaves the room under a quota to
+            the events. Only the first turn ends in that way, because a commit has a limit on its operations.
+        """
         full_name = client.namespace + to_bytes(log_name, "name")
         lock = client.lock(recipe_key_prefix(log_name, kind="log") + b"turn", TURN_MAX_S)
         async with self._one_at_a_time:
@@ -42,7 +47,7 @@ class Turns:
                 with without_quota_wait():
                     await lock.acquire(timeout=None if may_wait else 0)
             except RaftkvError:
-                return
+                return ()
             loop = asyncio.get_running_loop()
             timer = loop.call_later(TURN_MAX_S, lock.abandon)
 
@@ -51,6 +56,7 @@ class Turns:
                 lock.abandon()
 
             self._endings[full_name] = lambda: loop.call_soon_threadsafe(release)
+            return (Delete(lock.key.removeprefix(client.namespace)),) if len(self._endings) == 1 else ()
 
     def end(self) -> None:
         """End all turns in the background."""

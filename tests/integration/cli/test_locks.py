@@ -141,6 +141,17 @@ def test_an_idle_consumer_is_listed_under_the_name_of_its_queue(blocking_client,
     assert [each["holds"] for each in lock["queue"]] == [False]
 
 
+def test_the_attempt_that_has_the_turn_of_an_event_log_is_its_holder(blocking_client, locks, raftkv_namespace):
+    @blocking.once(blocking_client, key="id", name="record", fingerprint=False)
+    def record(id):
+        blocking.EventLog(blocking_client, "orders").append_with(blocking.current_attempt(), id)
+        return locks(raftkv_namespace, "-o", "json")
+
+    (lock,) = record("a")
+    assert (lock["name"], lock["kind"]) == (f"{raftkv_namespace}orders: turn to append", "lock")
+    assert [each["holds"] for each in lock["queue"]] == [True]
+
+
 def test_lock_list_takes_the_lock_named_list(endpoints, terminal, locks):
     """`raftkv lock list` is probably a mistake. It takes that lock all the same, and points to `raftkv locks`."""
     holder = terminal.start("lock", "list", "--endpoints", ",".join(endpoints))

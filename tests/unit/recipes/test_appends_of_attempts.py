@@ -145,3 +145,13 @@ async def test_a_call_with_an_expected_version_does_not_wait_for_that_version_to
 
     with pytest.raises(ConditionFailed):
         await slow
+
+
+async def test_the_turn_leaves_the_last_room_under_a_quota_to_the_events(clients, caplog):
+    client = clients[0].with_options(namespace="app/")
+    # The log needs a key for its head, and one for each batch.
+    await clients[0].quotas.set("app/orders/", max_keys=3)
+
+    assert [await recorder(client)(id, "orders") for id in "ab"] == [1, 2]
+    await asyncio.sleep(30)
+    assert caplog.messages == []
