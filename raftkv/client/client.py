@@ -519,6 +519,11 @@ def context_of(client: AsyncClient) -> ClientContext:
     return client._context
 
 
+def retry_policy_of(client: AsyncClient) -> Retry | None:
+    """Return the `retry` setting of `client`."""
+    return client._context.retry
+
+
 def is_closing(client: AsyncClient) -> bool:
     """Return whether `close` has begun to revoke the leases of `client`, or has finished."""
     return client._context.pool.closed or keepalive_of(client._context).closing

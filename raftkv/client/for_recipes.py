@@ -13,7 +13,7 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.callbacks import call_logged
 from raftkv.client.calls.caller import without_quota_wait
 from raftkv.client.calls.faults import Fault, FaultKind
-from raftkv.client.calls.retry import retry_delay_s
+from raftkv.client.calls.retry import quota_pause_s, retry_delay_s
 from raftkv.client.client import (
     blocks_guarding,
     has_close_begun,
@@ -21,6 +21,7 @@ from raftkv.client.client import (
     known_outage,
     notice_shutdown,
     one_call,
+    retry_policy_of,
     shared_by,
     wait_for_releases,
 )
@@ -118,8 +119,10 @@ __all__ = [  # noqa: RUF022 - by subject
     "FaultKind",
     "call_logged",
     "known_outage",
+    "quota_pause_s",
     "repeatable_timeout",
     "retry_delay_s",
+    "retry_policy_of",
     "shared_by",
     "without_quota_wait",
     # Helpers for the blocking versions of the recipes.

@@ -278,8 +278,7 @@ def decide_rejection(
     elif is_permanent(fault, policy, attempts) or is_last_attempt(policy, attempts):
         recovery = Recovery.GIVE_UP
     elif fault.kind is FaultKind.QUOTA_EXCEEDED and not perhaps_done:
-        # A retry just before the deadline could time out, which would turn a rejection into an unknown outcome.
-        is_out_of_time = remaining_s is not None and 1.5 * pause_s >= remaining_s
+        is_out_of_time = _is_too_late_for_quota(pause_s, remaining_s)
         # A retry needs a new sequence number, because with the old one it would just get the cached rejection.
         recovery = Recovery.GIVE_UP if is_out_of_time else Recovery.RETRY_WITH_NEW_SEQUENCE
     elif not is_mutation and fault.code == "OUT_OF_SERVICE" and attempts > 1 and is_node_healthy:
@@ -303,6 +302,26 @@ def retry_delay_s(
     return decision.delay_s if decision.action is Action.RETRY else None
 
 
+def quota_pause_s(policy: Retry | None, retry_after_s: float, attempts: int, remaining_s: float | None) -> float | None:
+    """Return the pause after a write has exceeded a quota, or None to give up.
+
+    This is for a caller that writes in `without_quota_wait`, and waits itself. `attempts` includes the refused attempt.
+    """
+    if policy is None or _ends_quota_wait(policy, attempts) or is_last_attempt(policy, attempts):
+        return None
+    pause_s = max(retry_after_s, policy.backoff_initial_s)
+    return None if _is_too_late_for_quota(pause_s, remaining_s) else pause_s
+
+
+def _ends_quota_wait(policy: Retry, attempts: int) -> bool:
+    return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
+
+
+def _is_too_late_for_quota(pause_s: float, remaining_s: float | None) -> bool:
+    # A retry just before the deadline could time out, which would turn a rejection into an unknown outcome.
+    return remaining_s is not None and 1.5 * pause_s >= remaining_s
+
+
 def _after(pause_s: float, remaining_s: float | None) -> Decision:
     return _TIME_IS_UP if remaining_s is not None and pause_s >= remaining_s else Decision(Action.RETRY, pause_s)
 
@@ -313,7 +332,7 @@ def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
     """
     if fault.kind is not FaultKind.QUOTA_EXCEEDED:
         return fault.kind.is_final
-    return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
+    return _ends_quota_wait(policy, attempts)
 
 
 def is_last_attempt(policy: Retry, attempts: int) -> bool:

@@ -63,8 +63,8 @@ class EventLog(Wrapper):
     def append(self, *events: object, expected_version: int | None = None, guards: Guards = DEFAULT) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
 
-        Concurrent appends through one client take effect in order. With the codec `json` or a `Json`, they share a
-        write, and each keeps its own result and guards.
+        Concurrent appends through one client take effect in order. If all use `json`, or a `Json` of one type, they
+        share a write, and each keeps its own result and guards.
 
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.

@@ -84,6 +84,11 @@ def has_joinable_lists(codec: Codec) -> bool:
     return codec is json
 
 
+def format_of(codec: Codec) -> object:
+    """Return a value that is equal for codecs that accept the same data, such as two instances of `Json(Order)`."""
+    return codec._type if type(codec) is Json else codec
+
+
 def join_lists(encoded: Sequence[bytes]) -> bytes:
     """Concatenate encoded lists, none of which is empty. If there are several, their codec must have joinable lists."""
     return encoded[0] if len(encoded) == 1 else b"[%s]" % b",".join(each[1:-1] for each in encoded)

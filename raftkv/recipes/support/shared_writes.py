@@ -6,13 +6,16 @@ key's state, applies the first calls to that state, and writes the result unless
     read --> write --success, or an error--> read for the next calls
     write --conflict--> pause --> read, or at first write on the state that the conflict has shown
     write --too large for a limit or a quota--> write, with half of the calls
+    write of one call --over a quota--> pause, if the client's retry policy allows it --> read
 
 A call that is alone in its line makes these requests itself. As soon as there are several calls, a background task, the
 *writer*, makes them outside any caller's context. A line exists only while it has calls.
 
 These rules keep the calls independent:
 
-- Calls share a write only if they have the same guards.
+- Calls share a write only if they have the same guards, and their changes have the same `group`.
+- A pause for a quota counts for every call that is in line when it begins. So each call gets the wait that it would get
+  alone, but the waits do not add up. No call overtakes the one that waits.
 - A shared write always follows closely on a response. So calls wait out an outage in the line, which they can leave
   without any effect.
 - A request has the longest timeout of its calls, and is cancelled when all of them have left. A call that times out
@@ -42,6 +45,7 @@ from raftkv.client import (
     QuotaExceeded,
     RaftkvError,
     RequestTooLarge,
+    Retry,
     TimeoutArg,
 )
 from raftkv.client.for_recipes import (
@@ -53,7 +57,9 @@ from raftkv.client.for_recipes import (
     guards_of,
     inside_blocks,
     one_call,
+    quota_pause_s,
     requests_as,
+    retry_policy_of,
     shared_by,
     with_all_guards,
     without_quota_wait,
@@ -76,6 +82,8 @@ class Change[State](abc.ABC):
 
     weight: int = 1
     """How much of a write this change takes up. A change that weighs `WEIGHT_MAX` or more is written alone."""
+    group: object = None
+    """Changes share a write only if their groups are equal."""
 
     @abc.abstractmethod
     async def read(self, timeout: TimeoutArg) -> State:
@@ -110,7 +118,8 @@ async def submit[State](
     Args:
         subject: names the recipe in errors, such as "counter 'visits'".
         timeout_s: the time for all attempts. None retries forever, and 0 makes one attempt within the client's timeout.
-            With `DEFAULT`, the client's timeout limits each request, and each wait in which the line gets no answer.
+            With `DEFAULT`, the client's timeout limits each request, the wait for a quota, and each wait in which the
+            line gets no answer. A write that is still being retried prolongs the last of these.
     """
     loop = asyncio.get_running_loop()
     guards = guards_of(guards)
@@ -124,7 +133,7 @@ async def submit[State](
         # A call from another event loop, as after a fork, must get the client's error instead of waiting in this line.
         place = (loop, id(client), key)
         if is_first := place not in lines:
-            lines[place] = _Line(lines, place)
+            lines[place] = _Line(lines, place, retry_policy_of(client))
         line = lines[place]
         text = f"{subject}: timed out due to concurrent updates"
         call = _Call(
@@ -135,6 +144,7 @@ async def submit[State](
             subject=subject,
             silence_max_s=total_s if timeout_s is DEFAULT else None,
             has_one_attempt=timeout_s == 0,
+            began_at=clock.now(),
             outcome=loop.create_future(),
         )
         state: State = await line.serve(call, is_first=is_first)
@@ -154,12 +164,26 @@ class _Call:
     # The client's timeout, for a call that has no timeout of its own.
     silence_max_s: float | None
     has_one_attempt: bool
+    began_at: float
     outcome: asyncio.Future[Any]
     # The call's place in the order of arrival.
     ticket: int = 0
     # The most calls that a write with this call may have. It falls if the cluster refuses such a write as too large.
     calls_max: int = WEIGHT_MAX
+    # The pauses for a quota that the call has spent in line, and their total length.
+    quota_pauses: int = 0
+    quota_waited_s: float = 0.0
     timer: asyncio.TimerHandle | None = None
+
+    def may_join(self, other: _Call) -> bool:
+        """Return whether the two calls may share a write, if it does not get too large."""
+        return self.guards == other.guards and self.blocks == other.blocks and self.change.group == other.change.group
+
+    def quota_wait_left_s(self) -> float | None:
+        """Return how much longer the call may wait for a quota, or None if there is no limit."""
+        if self.silence_max_s is None:
+            return self.wait.deadline.remaining()
+        return self.silence_max_s - self.quota_waited_s
 
 
 class _Basis(NamedTuple):
@@ -180,11 +204,12 @@ def _new_lines(_: object) -> dict[_Place, _Line]:
 class _Line:
     """The calls of one client for one key. Either its first caller or its writer takes its steps."""
 
-    def __init__(self, lines: dict[_Place, _Line], place: _Place) -> None:
+    def __init__(self, lines: dict[_Place, _Line], place: _Place, retry: Retry | None) -> None:
         self.contact: Final = Contact()
         self._lines: Final = lines
         self._place: Final = place
         self._loop: Final = place[0]
+        self._retry: Final = retry
         # The calls without an outcome, oldest first.
         self._calls: Final[OrderedDict[_Call, None]] = OrderedDict()
         # The calls of the write in flight whose callers have not left, and the deadline of that write.
@@ -196,8 +221,6 @@ class _Line:
         self._latest: Any = None
         # The conflicts since the last successful write, and how many of them a pause has followed.
         self._conflicts = self._pauses = 0
-        # The calls up to this ticket were in line while another call waited in vain for space under a quota.
-        self._quota_awaited_until = 0
 
     # --- in the callers' tasks ----------------------------------------------------------------------------------------
 
@@ -238,14 +261,16 @@ class _Line:
     # --- timeouts -----------------------------------------------------------------------------------------------------
 
     def _set_timer(self, call: _Call, delay_s: float | None) -> None:
+        if call.timer is not None:
+            call.timer.cancel()
         if delay_s is not None:
             call.timer = self._loop.call_later(delay_s, self._on_timer, call)
 
     def _on_timer(self, call: _Call) -> None:
         """End a call whose time is up, with an error that says whether its change may have been written."""
         if call.silence_max_s is not None:
-            # The client's timeout ends the call's own write.
-            silent_s = 0.0 if call in self._sent else clock.now() - self.contact.answered_at
+            # A write ends by its own timeouts and retries, and the calls behind it are just as patient.
+            silent_s = 0.0 if self._sent else clock.now() - max(self.contact.answered_at, call.began_at)
             if (left_s := call.silence_max_s - silent_s) > 0.001:
                 self._set_timer(call, left_s)
                 return
@@ -256,6 +281,11 @@ class _Line:
         else:
             text = f"{call.subject}: the write got no answer{within(call.wait.deadline.timeout_s)}"
             self._fail([call], OutcomeUnknown(f"{text}, and may have been executed", code="DEADLINE_EXCEEDED"))
+
+    def _end_unanswered_calls(self) -> None:
+        """End the calls that have outlasted the client's timeout only because a write was in flight."""
+        for call in [call for call in self._calls if call.silence_max_s is not None]:
+            self._on_timer(call)
 
     # --- the writer ---------------------------------------------------------------------------------------------------
 
@@ -297,12 +327,12 @@ class _Line:
         weight, calls_max = first.change.weight, first.calls_max
         for count, call in enumerate(calls, 2):
             weight, calls_max = weight + call.change.weight, min(calls_max, call.calls_max)
-            if weight > WEIGHT_MAX or count > calls_max or call.guards != first.guards or call.blocks != first.blocks:
+            if weight > WEIGHT_MAX or count > calls_max or not call.may_join(first):
                 return
             yield call
 
     async def _step(self) -> None:
-        """Make one pause, one request or one refusal."""
+        """Make one pause, one refusal, or one request with the pause for a quota that may follow it."""
         if self._pauses < self._conflicts:
             self._pauses = self._conflicts
             await pause_after_conflict(self._conflicts)
@@ -350,7 +380,7 @@ class _Line:
             stored = await self._send(calls, basis.state, states[calls[-1]])
         except Exception as error:  # noqa: BLE001 - the callers get it
             self._sent = {}
-            self._on_write_failed(calls, basis, error, fresh_until)
+            await self._on_write_failed(calls, basis, error)
             return
         self._sent = {}
         if stored is None:
@@ -379,25 +409,33 @@ class _Line:
         with (
             inside_blocks(first.blocks) if first.blocks else _NO_CHANGE,
             with_all_guards() if len(calls) > 1 else _NO_CHANGE,
-            _NO_CHANGE if self._may_await_quota(calls) else without_quota_wait(),
+            without_quota_wait(),
             self.contact.request(),
         ):
             changes = [call.change for call in calls]
             return await first.change.write(before, after, changes, first.guards, _timeout_of(most_patient))
 
-    def _may_await_quota(self, calls: list[_Call]) -> bool:
-        """Return whether a write waits for space. Otherwise a full quota would cost the line one wait for each call."""
-        return len(calls) == 1 and calls[0].ticket > self._quota_awaited_until
-
-    def _on_write_failed(self, calls: list[_Call], basis: _Basis, error: Exception, last_ticket: int) -> None:
+    async def _on_write_failed(self, calls: list[_Call], basis: _Basis, error: Exception) -> None:
         if len(calls) > 1 and isinstance(error, RequestTooLarge | QuotaExceeded):
             self._basis = basis
             for call in calls:
                 call.calls_max = len(calls) // 2
+        elif isinstance(error, QuotaExceeded):
+            await self._pause_for_quota_or_fail(calls[0], error)
+        else:
+            self._fail(calls, error)
+            if self.contact.is_silent:
+                self._end_unanswered_calls()
+
+    async def _pause_for_quota_or_fail(self, refused: _Call, error: QuotaExceeded) -> None:
+        pause_s = quota_pause_s(self._retry, error.retry_after_s, refused.quota_pauses + 1, refused.quota_wait_left_s())
+        if pause_s is None:
+            self._fail([refused], error)
             return
-        if isinstance(error, QuotaExceeded) and self._may_await_quota(calls):
-            self._quota_awaited_until = last_ticket
-        self._fail(calls, error)
+        for call in self._calls:
+            call.quota_pauses += 1
+            call.quota_waited_s += pause_s
+        await asyncio.sleep(pause_s)
 
     def _take_out(self, call: _Call) -> bool:
         """Remove `call` from the line, and return whether its caller still waits for an outcome."""

@@ -48,7 +48,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline
-from raftkv.recipes.support.codec import Codec, encode, for_lists, has_joinable_lists, join_lists
+from raftkv.recipes.support.codec import Codec, encode, for_lists, format_of, has_joinable_lists, join_lists
 from raftkv.recipes.support.failures import TroubleLog
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.shared_writes import WEIGHT_MAX, Change, submit
@@ -166,8 +166,8 @@ class EventLog(Named):
     async def append(self, *events: object, expected_version: int | None = None, guards: Guards = DEFAULT) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
 
-        Concurrent appends through one client take effect in order. With the codec `json` or a `Json`, they share a
-        write, and each keeps its own result and guards.
+        Concurrent appends through one client take effect in order. If all use `json`, or a `Json` of one type, they
+        share a write, and each keeps its own result and guards.
 
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.
@@ -350,6 +350,9 @@ class EventLog(Named):
         events: list[LogEvent] = []
         for batch in page.batches:
             events += self._decode(batch, page.after + len(events))
+            # The page may have further batches, which the codec need not be able to read.
+            if page.after + len(events) >= page.until:
+                break
         del events[page.until - page.after :]
         return events
 
@@ -553,6 +556,8 @@ class _Append(Change[_Head]):
         self._expected_version = expected_version
         share = max(count / BATCH_MAX, len(body) / SHARED_BATCH_BYTES_MAX) if has_joinable_lists(log._codec) else 1
         self.weight = math.ceil(share * WEIGHT_MAX)
+        # A reader decodes a whole batch, so an event of another codec could make its neighbours unreadable.
+        self.group = format_of(log._codec)
 
     async def read(self, timeout: TimeoutArg) -> _Head:
         return await self._log._read_head()

@@ -32,6 +32,7 @@ from raftkv import (
     OutcomeUnknown,
     QuotaExceeded,
     RequestTooLarge,
+    Retry,
     Unavailable,
 )
 from raftkv.recipes import Counter, EventLog, TimeIsUp, VersionConflict, deadline
@@ -177,6 +178,18 @@ async def test_events_are_joined_only_if_their_codec_can_read_the_result(client,
     assert len(client.writes) == write_count
 
 
+async def test_only_appends_with_equal_codecs_share_a_batch(client):
+    def numbers() -> EventLog:
+        return EventLog(client, "c", codec=Json(int))
+
+    calls = [*(numbers().append(number) for number in range(3)), LOG.call(client), numbers().append(3)]
+
+    assert await outcomes(*calls) == [1, 2, 3, 4, 5]
+    assert [event.data async for event in numbers().read(until=3)] == [0, 1, 2]
+    assert [event.data async for event in numbers().read(after=4)] == [3]
+    assert len(client.writes) == 4
+
+
 # --- bad calls --------------------------------------------------------------------------------------------------------
 
 
@@ -248,6 +261,43 @@ async def test_the_calls_in_line_do_not_wait_for_a_full_quota_one_after_the_othe
     assert await outcomes(*(LOG.call(client) for _ in range(20))) == [QuotaExceeded] * 20
 
     assert loop.time() - began_at < 6 * one_wait_s
+
+
+@pytest.mark.parametrize(("wait_for_quota", "full_s"), [(True, 4), (None, 0.5)])
+async def test_an_addition_waits_for_a_quota_although_an_earlier_one_has_no_time_to(other, wait_for_quota, full_s):
+    await other.quotas.set("c/", max_bytes=1)
+    patient = other.with_options(retry=Retry(wait_for_quota=wait_for_quota))
+    calls = asyncio.ensure_future(outcomes(*(COUNTER.call(patient, timeout=timeout) for timeout in (0.5, 60, None))))
+    await asyncio.sleep(full_s)
+
+    await other.quotas.delete("c/")
+
+    assert await calls == [QuotaExceeded, 1, 2]
+
+
+async def test_each_append_waits_for_a_quota_for_the_clients_timeout(other):
+    """The waits of the early appends run together and end after 4 s. The late append has time left then."""
+    await other.quotas.set("c/", max_bytes=1)
+    patient = other.with_options(retry=Retry(wait_for_quota=True), timeout=5)
+    early = [asyncio.ensure_future(LOG.call(patient)) for _ in range(5)]
+    await asyncio.sleep(3.5)
+    late = asyncio.ensure_future(LOG.call(patient))
+    await asyncio.sleep(2)
+
+    await other.quotas.delete("c/")
+
+    assert await outcomes(*early) == [QuotaExceeded] * 5
+    assert await late == 1
+
+
+@pytest.mark.parametrize("retry", [None, Retry(wait_for_quota=False), Retry(wait_for_quota=True, attempts_max=1)])
+async def test_an_append_does_not_wait_for_a_quota_if_the_retry_policy_forbids_it(virtual, client, retry):
+    await client.quotas.set("c/", max_bytes=1)
+
+    async with SlowClient(virtual, retry=retry) as impatient:
+        assert await outcomes(LOG.call(impatient)) == [QuotaExceeded]
+
+    assert len(impatient.writes) == 1
 
 
 # --- guards -----------------------------------------------------------------------------------------------------------
@@ -400,6 +450,29 @@ async def test_appends_give_up_together_after_the_clients_timeout(virtual, clien
         errors = await asyncio.gather(*map(log.append, range(5)), return_exceptions=True)
 
     assert all(isinstance(error, Unavailable) for error in errors)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+async def test_appends_in_line_are_as_patient_as_the_one_that_is_being_written(virtual, returns):
+    """The first append is sent to a leader that has just lost its quorum, and is retried after the client's timeout."""
+    await virtual.start(3)
+    async with virtual.client(timeout=5) as client:
+        await LOG.call(client)
+        followers = [member for member in virtual.members if member not in virtual.leaders()]
+        for member in followers:
+            await member.crash()
+        first, *others = [asyncio.ensure_future(LOG.call(client)) for _ in range(20)]
+        await asyncio.sleep(5.5)
+
+        if returns:
+            for member in followers:
+                member.start()
+            assert await outcomes(first, *others) == list(range(2, 22))
+        else:
+            assert not any(task.done() for task in others)
+            assert await outcomes(first) == [OutcomeUnknown]
+            async with asyncio.timeout(0.1):
+                assert await outcomes(*others) == [DeadlineExceeded] * 19
 
 
 async def test_an_append_waits_as_long_as_its_line_moves(client):
