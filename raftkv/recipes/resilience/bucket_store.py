@@ -6,6 +6,9 @@
 Tokens move only by a compare-and-swap on the bucket. The same transaction deletes the tickets that it has dealt with,
 so no ticket is paid twice. If the comparison fails, the transaction can leave a ticket instead.
 
+Tickets and their receipts take up room. A process that finds too little room for them, in a quota or in a request, goes
+*ticketless* for a while: it leaves no ticket, pays none, and deletes all of them whenever it stores the bucket.
+
 The bucket stores the time of its last refill. A process reads its wall clock only once, and then counts time with a
 monotonic clock. If the bucket's time is ahead of the process's time, the process adopts the bucket's time. Clock skew
 and clock steps can therefore neither refill the bucket repeatedly nor stall the refill.
@@ -39,6 +42,7 @@ from raftkv.client import (
     Put,
     QuotaExceeded,
     RangeResult,
+    RequestTooLarge,
 )
 from raftkv.client.for_recipes import SharedLease, clock, without_quota_wait
 from raftkv.recipes.resilience.token_bucket import Ticket, TokenBucket
@@ -57,10 +61,12 @@ KEEP_MARGIN_S: Final = 1.5
 CLOCK_AHEAD_S: Final = 0.25
 # One write deals with at most this many tickets, which fits the default limit of 128 operations in a transaction.
 TICKETS_PER_WRITE_MAX: Final = 120
+# A process stays ticketless for this long.
+TICKETLESS_S: Final = 60.0
 
 
-class TooManyTickets(Exception):
-    """The cluster has refused a write for its number of operations. The next write will deal with fewer tickets."""
+class NoRoomForTickets(Exception):
+    """The cluster has refused a write for its size. The next write will deal with fewer tickets, or with none."""
 
 
 class LimitSettings(NamedTuple):
@@ -108,6 +114,7 @@ class BucketStore:
         self._clock_offset_s = time.time() - clock.now()
         self._view = _NO_KEYS
         self._tickets_per_write = TICKETS_PER_WRITE_MAX
+        self._ticketless_until = -math.inf
 
     async def load(self) -> TokenBucket:
         """Return a copy of the bucket that was last seen, with this process's limit, and refilled up to now."""
@@ -135,10 +142,22 @@ class BucketStore:
         """The IDs of the tickets that were last seen."""
         return {ticket.id for ticket in self._view.tickets.values()}
 
+    @property
+    def has_own_ticket(self) -> bool:
+        """Whether a ticket of this process was among those last seen."""
+        return self._ticket_key() in self._view.tickets
+
+    @property
+    def is_ticketless(self) -> bool:
+        """Whether this process has recently found no room for tickets."""
+        return clock.now() < self._ticketless_until
+
     def due_tickets(self, bucket: TokenBucket) -> list[Ticket]:
-        """Return the other processes' tickets that `swap` will delete when it stores `bucket`, oldest first."""
+        """Return the other processes' tickets to carry out in `bucket`, oldest first. `swap` will delete them."""
         own_key = self._ticket_key()
-        return [self._view.tickets[key] for key in self._due_keys(bucket) if key != own_key]
+        tickets = [self._view.tickets[key] for key in self._due_keys(bucket) if key != own_key]
+        # Without its cost, a ticket only returns a batch, and gets no receipt.
+        return [ticket._replace(cost=0) for ticket in tickets] if self.is_ticketless else tickets
 
     def _due_keys(self, bucket: TokenBucket) -> list[bytes]:
         # A ticket with another limit is left to the processes with that limit, until it expires.
@@ -158,44 +177,63 @@ class BucketStore:
     async def swap(self, bucket: TokenBucket, ticket: Ticket | None) -> bool:
         """Store `bucket` and delete the due tickets and this process's own, unless the bucket has changed meanwhile.
 
-        Otherwise, leave `ticket`. Either way, read the keys anew.
+        Otherwise, leave `ticket`, unless this process is ticketless. Either way, bring the view of the keys up to date.
 
         Returns:
             Whether the bucket was stored.
 
         Raises:
             ConfigError: the stored bucket is malformed, or has a limit that this process may not override.
-            TooManyTickets: nothing was written or read.
+            NoRoomForTickets: nothing was written or read.
         """
+        if self.is_ticketless:
+            return await self._swap_ticketless(bucket)
         done = self._due_keys(bucket)
-        swap = partial(self._swap, bucket, done)
         try:
-            if ticket is not None:
-                # A quota can have room for the bucket, but not for a further key.
-                with contextlib.suppress(QuotaExceeded), without_quota_wait():
-                    return await self._leases.write(partial(swap, ticket), self._settings.timeout_s)
-            return await self._leases.write(partial(swap, None), self._settings.timeout_s)
+            with without_quota_wait():
+                return await self._write(bucket, (*map(Delete, done), *self._reads()), ticket)
         except InvalidRequest as error:
-            if error.code != "TOO_MANY_OPS" or not done:
+            if error.code == "TOO_MANY_OPS" and len(done) > 1:
+                self._tickets_per_write = len(done) // 2
+            elif error.code == "TOO_MANY_OPS" or isinstance(error, QuotaExceeded | RequestTooLarge):
+                self._ticketless_until = clock.now() + TICKETLESS_S
+            else:
                 raise
-            self._tickets_per_write = len(done) // 2
-            raise TooManyTickets from error
+            raise NoRoomForTickets from error
 
-    async def _swap(self, bucket: TokenBucket, done: list[bytes], ticket: Ticket | None, lease: SharedLease) -> bool:
+    async def _swap_ticketless(self, bucket: TokenBucket) -> bool:
+        clear = (Delete(self._tickets_prefix, prefix=True),)
+        with contextlib.suppress(QuotaExceeded, RequestTooLarge), without_quota_wait():
+            return await self._write(bucket, clear, None)
+        # The receipts go last, because a process that misses its receipt pays for its calls again.
+        return await self._write(bucket.without_receipts(), clear, None)
+
+    def _reads(self) -> tuple[Get, Get]:
+        return Get(self._key), Get(self._tickets_prefix, prefix=True)
+
+    async def _write(self, bucket: TokenBucket, then: tuple[Delete | Get, ...], ticket: Ticket | None) -> bool:
+        """Make the compare-and-swap. If it succeeds, `then` runs, and ends by reading or deleting all tickets."""
+        return await self._leases.write(partial(self._commit, bucket, then, ticket), self._settings.timeout_s)
+
+    async def _commit(
+        self, bucket: TokenBucket, then: tuple[Delete | Get, ...], ticket: Ticket | None, lease: SharedLease
+    ) -> bool:
         lease_ttl_s = (self._leases.keep_s or 0) * (1 + RETENTION_SLACK_FRACTION)
         expires = lease.requested_at + self._clock_offset_s + lease_ttl_s if lease.id else 0.0
         if lease.id == self._view.lease:
             expires = max(expires, bucket.expires)
         first = self._view.bucket or bucket
-        value = replace(bucket, rate=first.rate, burst=first.burst, expires=expires, keep=self._keep_s).encode()
+        stored = replace(bucket, rate=first.rate, burst=first.burst, expires=expires, keep=self._keep_s)
         leave = () if ticket is None else (Put(self._ticket_key(), ticket.encode(), lease.id),)
-        reads = Get(self._key), Get(self._tickets_prefix, prefix=True)
         branches = Branches(
             when=(Key(self._key).mod_revision == self._view.revision,),
-            then=(Put(self._key, value, lease.id), *map(Delete, done), *reads),
-            otherwise=(*leave, *reads),
+            then=(Put(self._key, stored.encode(), lease.id), *then),
+            otherwise=(*leave, *self._reads()),
         )
         result = await self._client.commit(branches, guards=(), timeout=self._settings.timeout_s)
+        if result.succeeded and isinstance(then[-1], Delete):
+            self._view = _View(stored, result.revision, lease.id, {})
+            return True
         buckets, tickets = cast("tuple[RangeResult, ...]", result.results[-2:])
         # If the bucket is refused, the next compare-and-swap fails, and returns the value that the key has by then.
         self._view = _NO_KEYS

@@ -32,7 +32,7 @@ from raftkv.client.for_recipes import cancel_on_caller_deadline, clock
 from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.host_process import register_for_fork
-from raftkv.recipes.resilience.bucket_store import BucketStore, LimitSettings, TooManyTickets
+from raftkv.recipes.resilience.bucket_store import BucketStore, LimitSettings, NoRoomForTickets
 from raftkv.recipes.resilience.token_bucket import Ticket, TokenBucket
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.failures import LOG, REPEAT_AFTER_S, TroubleLog
@@ -53,6 +53,8 @@ LONG_HOLD_FRACTION: Final = 0.25
 RETURN_MARGIN_S: Final = 0.75
 # A process expects a return to show in the bucket within this time.
 RETURN_DELAY_S: Final = 0.2
+# If no caller waits for a ticket, its process makes sure after this time that the ticket is gone.
+TICKET_CHECK_S: Final = 1.0
 # The token count that a process has seen in the bucket is used for this long.
 COUNT_TTL_S: Final = 1.0
 # A process remembers conflicts and shortages for this long. An unused state lasts as long.
@@ -264,7 +266,7 @@ class LimitState:
         self._keep_timer = None
 
     async def _exchange_loop(self) -> None:
-        """Keep updating the bucket while callers wait, this process has a batch, or the cluster is unreachable."""
+        """Keep updating the bucket while callers wait, this process has a batch or ticket, or the cluster is away."""
         try:
             while True:
                 hold_s = await self._try_exchange()
@@ -306,7 +308,7 @@ class LimitState:
             self._is_unreachable = True
             return HOLD_S
         self._trouble.note_progress()
-        return hold_s
+        return hold_s or (TICKET_CHECK_S if self._store.has_own_ticket else 0)
 
     async def _exchange(self, demand: int) -> float:
         """Repeat the compare-and-swap until it succeeds or is no longer needed. Return how long to hold the batch."""
@@ -333,7 +335,7 @@ class LimitState:
             if attempt and not allowed and not (left and unpaid):
                 self._refuse(unpaid, bucket, now)
                 unpaid = []
-                if left or not store.batch_size(self._batch_id):
+                if left or not (store.batch_size(self._batch_id) or store.has_own_ticket):
                     return 0
             # Lend nothing if a call has gone without, so that the bucket can fill up enough for that call's cost.
             if not unpaid:
@@ -341,11 +343,13 @@ class LimitState:
 
             # In a shortage, the first attempt usually ends in a denial, which a ticket would only delay.
             expects_conflict = self._shortage.seen_at + MEMORY_S < now < self._crowded_at + MEMORY_S
-            is_leaving = left is None and (attempt > 0 or expects_conflict) and bool(allowed or not unpaid)
+            # A ticket that only returns a batch is not left twice, so that the last one is deleted in the end.
+            has_request = bool(allowed) or not (unpaid or store.has_own_ticket)
+            is_leaving = left is None and (attempt > 0 or expects_conflict) and has_request
             try:
                 with self.contact.request():
                     has_won = await store.swap(bucket, offer.ticket if is_leaving else None)
-            except TooManyTickets:
+            except NoRoomForTickets:
                 continue
             self._is_unreachable = False
             if has_won:
@@ -357,10 +361,11 @@ class LimitState:
                     # The ticket only returns a batch, so nobody needs its answer.
                     return 0
                 left = offer
-            if attempt >= PROMPT_ATTEMPTS and attempt % 2:
+            prompt_attempts = 0 if store.is_ticketless else PROMPT_ATTEMPTS
+            if attempt >= prompt_attempts and attempt % 2:
                 # Pause only after every second conflict. The attempt after a pause usually fails, because the bucket
                 # has changed meanwhile. That failure reads the bucket, so the attempt that follows it can succeed.
-                await asyncio.sleep(CONFLICT_BACKOFF.pause_s((attempt - PROMPT_ATTEMPTS) // 2))
+                await asyncio.sleep(CONFLICT_BACKOFF.pause_s((attempt - prompt_attempts) // 2))
             attempt += 1
 
     def _ticket(self, bucket: TokenBucket, waiters: list[_Waiter], demand: int, elapsed_s: float) -> Ticket:
@@ -371,7 +376,9 @@ class LimitState:
             return min(expected, bucket.rate * self._batch_interval_s)
 
         tokens, hold_s = int(expected_within(2 * self._batch_interval_s)), HOLD_S
-        if clock.now() < self._crowded_at + MEMORY_S and bucket.tokens >= bucket.burst / 2:
+        # A long batch takes up room in the bucket, and without a ticket, its return has to win a race of its own.
+        is_crowded = clock.now() < self._crowded_at + MEMORY_S
+        if is_crowded and not self._store.is_ticketless and bucket.tokens >= bucket.burst / 2:
             share = bucket.burst * LONG_HOLD_FRACTION / (len(bucket.batches) + 1)
             if (long_tokens := int(min(expected_within(3 * LONG_HOLD_S), share))) > tokens:
                 tokens, hold_s = long_tokens, LONG_HOLD_S

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 # Lent tokens are out of the other processes' reach, so all batches together get at most this share of the capacity.
@@ -152,6 +152,10 @@ class TokenBucket:
         paid = [ticket for ticket in tickets if ticket.cost and ticket.expires > self.time and self.take(ticket.cost)]
         self.batches.update({ticket.id: (0, self.time + RECEIPT_TTL_S) for ticket in paid})
         return paid
+
+    def without_receipts(self) -> TokenBucket:
+        """Return a copy that has no empty batches."""
+        return replace(self, batches={holder: batch for holder, batch in self.batches.items() if batch[0]})
 
     def lend_to(self, tickets: Iterable[Ticket]) -> None:
         """Lend the batches that the tickets ask for, in order, as far as `LENT_FRACTION_MAX` permits."""

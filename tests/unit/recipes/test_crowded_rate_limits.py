@@ -279,6 +279,58 @@ async def test_a_quota_without_room_for_tickets_stops_no_process(virtual):
         assert all(await asyncio.gather(*(RateLimit(client, "api", 6, per=3600).allow() for client in clients)))
 
 
+@pytest.mark.slow
+async def test_a_tight_quota_causes_no_denial(virtual):
+    """The quota has room for the bucket and about four tickets."""
+
+    async def call(limit):
+        for _ in range(5):
+            assert await limit.allow()
+            await asyncio.sleep(1)
+
+    async with processes(virtual, 30) as clients:
+        await clients[0].quotas.set("api/", max_bytes=700)
+        await asyncio.gather(*(call(RateLimit(client, "api", 1000)) for client in clients))
+
+
+async def test_receipts_give_way_when_they_fill_the_quota(virtual):
+    """The later calls borrow a batch, for which the bucket must grow."""
+    async with processes(virtual, 1) as [client]:
+        limit = RateLimit(client, "api", 1000)
+        assert await limit.allow()
+        bucket = (await client.get(BUCKET)).json()
+        bucket["batches"] = {f"receipt-{number}": [0, time.time() + 5] for number in range(20)}
+        await client.put(BUCKET, json.dumps(bucket, separators=(",", ":")))
+        await client.quotas.set("api/", max_bytes=len(BUCKET) + len((await client.get(BUCKET)).value))
+
+        assert all(await asyncio.gather(*(limit.allow() for _ in range(500))))
+
+
+@pytest.mark.parametrize("max_txn_ops", [2, 3, 4])
+async def test_a_cluster_with_tiny_transactions_gives_out_exactly_the_tokens(virtual, max_txn_ops):
+    async with processes(virtual, 6, max_txn_ops=max_txn_ops) as clients:
+        limits = [RateLimit(client, "api", 8, per=86_400) for client in clients]
+
+        assert sum(await asyncio.gather(*(limit.allow() for limit in limits))) == 6
+        assert sum(await asyncio.gather(*(limit.allow() for limit in limits))) == 2
+        assert not (await clients[0].range(TICKETS, prefix=True)).items
+
+
+@pytest.mark.slow
+async def test_an_idle_limit_leaves_no_tickets_and_sends_no_requests(virtual):
+    """All processes return their batches at about the same time, so most of them lose the race."""
+    async with processes(virtual, 12) as clients:
+        limits = [RateLimit(client, "api", 10_000) for client in clients]
+        for _ in range(3):
+            assert all(await asyncio.gather(*(limit.allow() for limit in limits)))
+        await asyncio.sleep(4)
+
+        assert not (await clients[0].range(TICKETS, prefix=True)).items
+        before = requests(clients)
+        await asyncio.sleep(4)
+        assert requests(clients) == before
+
+
 async def test_a_cancelled_call_leaves_the_others_their_answers(virtual):
     async with processes(virtual, 1) as [client]:
         calls = [asyncio.create_task(RateLimit(client, "api", 3, per=3600).allow()) for _ in range(3)]
