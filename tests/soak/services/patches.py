@@ -66,12 +66,12 @@ def observe(patch: pytest.MonkeyPatch, world: ServiceSimulation) -> None:
     propose, take = Replica.propose, Proposals.take
 
     def propose_with_owner(
-        self: Replica, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False
+        self: Replica, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False, can_wait: bool = False
     ) -> Any:
         if (call := served_call.get()) and call.request and not leader_only:
             payload = OwnedPayload(payload)
             payload.request = call.request
-        return propose(self, kind, payload, waiter, leader_only=leader_only)
+        return propose(self, kind, payload, waiter, leader_only=leader_only, can_wait=can_wait)
 
     def take_and_record(self: Proposals, term: int) -> Any:
         commands = take(self, term)
