@@ -197,8 +197,7 @@ class Judge:
         for worker in workers:
             has_raised = any(each.at > now - LONG_OUTAGE_S for each in worker.raised_errors)
             logged = [each for each in worker.logged_errors if worker.application.outage_words in each.text]
-            # A worker repeats its error at the first failed attempt after a minute, which can be some seconds later.
-            has_logged = any(each.at > now - REPORT_AGE_MAX_S for each in logged)
+            has_logged = any(each.at > now - ERROR_INTERVAL_S for each in logged)
             problem = f"{worker.name} has not reported an outage of {LONG_OUTAGE_S} s"
             self.require(has_raised or has_logged or worker.may_be_silent, Rule.LOGS, problem)
 
