@@ -20,6 +20,9 @@ from raftkv.recipes.support.trouble import RULES, Severity, Trouble, classify
 
 LOG: Final = logging.getLogger("raftkv")
 REPEAT_AFTER_S: Final = 60.0
+# Trouble is logged only when an attempt fails, and with the default timeout, attempts are up to this far apart. A
+# repeat is due this much earlier, so that no minute of lasting trouble is without an error.
+ATTEMPT_GAP_S: Final = 10.0
 # Trouble counts as lasting if it still occurs this long after it was first seen.
 LASTING_S: Final = 4.0
 
@@ -64,7 +67,7 @@ class _Spell:
 class TroubleLog:
     """Logs why the recipe with the given `title` cannot work, at the level that `trouble.RULES` gives.
 
-    Each message has the form `TITLE: PROBLEM, because CAUSE: ERROR`. Each kind of trouble is logged once a minute.
+    Each message has the form `TITLE: PROBLEM, because CAUSE: ERROR`. Lasting trouble is logged in every minute.
     """
 
     def __init__(self, title: str, problem: str = "runs nothing for now") -> None:
@@ -91,8 +94,9 @@ class TroubleLog:
         level = logging.ERROR if is_lasting or rule.severity is Severity.ERROR else logging.WARNING
         is_bug = trouble is Trouble.BUG
         kind = (type(error) if is_bug else trouble, level)
+        is_due = now >= self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S - ATTEMPT_GAP_S
         # Trouble that never becomes an error consists of single events, such as the loss of one shard among many.
-        if rule.severity is Severity.WARNING or now >= self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S:
+        if rule.severity is Severity.WARNING or is_due:
             self._logged_at[kind] = now
             text = f"{self._title}: {problem or self._problem}, because {rule.cause}"
             LOG.log(level, "%s: %r" if is_bug else "%s: %s", text, error, exc_info=error if is_bug else None)

@@ -8,6 +8,7 @@ two errors.
 
 import asyncio
 import contextlib
+import itertools
 
 import pytest
 
@@ -253,6 +254,34 @@ async def test_a_write_behind_cache_logs_an_outage_once_a_minute_and_flushes_aft
         store.member.start()
         await asyncio.sleep(15)
         assert (await make().get("counts/visits")).text == "7"
+
+
+async def test_each_minute_of_a_long_outage_has_an_error_of_each_worker(make, store, caplog):
+    """An alert that looks at the last minute of the log stays on, although the attempts are seconds apart."""
+    loop = asyncio.get_running_loop()
+    times = {}
+
+    def note_time(record):
+        if record.levelname == "ERROR":
+            times.setdefault(record.getMessage().split()[1], []).append(loop.time())
+        return True
+
+    caplog.handler.addFilter(note_time)
+    client = make()
+    getting = asyncio.create_task(Queue(client, "mails").get())
+    async with LeaderTask(client, "reports", return_when_cancelled), Registry(client).register("billing", "here"):
+        await asyncio.sleep(1)
+        await store.member.crash()
+        await asyncio.sleep(600)
+        store.member.start()
+    caplog.handler.removeFilter(note_time)
+    getting.cancel()
+    await asyncio.wait([getting])
+
+    assert set(times) == {"queue", "leader", "registry:"}
+    gaps = [later - earlier for each in times.values() for earlier, later in itertools.pairwise(each)]
+    assert len(gaps) >= 3 * 9
+    assert 50 <= min(gaps) <= max(gaps) <= 60
 
 
 async def test_workers_whose_attempts_are_minutes_apart_still_log_an_outage_as_an_error(store, caplog):
