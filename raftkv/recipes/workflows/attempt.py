@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import functools
 import uuid
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from raftkv.client import AsyncClient, Comparison, ConfigError, Guard, Op, Text
+from raftkv.client import AsyncClient, Comparison, ConfigError, Guard, InvalidRequest, Op, RequestTooLarge, Text
 from raftkv.client.for_recipes import BaseLock, BlockingBaseLock, GuardArg, guard_of
 from raftkv.recipes.workflows.turns import Turns
 
@@ -100,16 +101,26 @@ class Attempt:
         """
         return self._guard
 
-    async def _take_turn(self, client: AsyncClient, log_name: Text) -> tuple[Op, ...]:
-        """Wait for the earlier attempts that append to this log, and make later ones wait for this one.
-
-        Return the operations that end the turn with the commit.
-        """
-        ending = await self._turns.take(client, log_name)
+    async def _take_turn(self, client: AsyncClient, log_name: Text) -> None:
+        """Wait for the earlier attempts that append to this log, and make later ones wait for this one."""
+        await self._turns.take(client, log_name)
         # A step's thread may outlive its attempt.
         if self._has_ended:
             self._turns.end()
-        return ending
+
+    async def _commit(self, write: Callable[[Sequence[Op], Sequence[Comparison | Guard]], Awaitable[bool]]) -> bool:
+        """Call `write` with the queued operations and the conditions, and return its result.
+
+        The transaction also ends the attempt's turns, so that their keys leave the room under a quota to the events. If
+        that makes it too large, it is sent again without them, and the turns end afterwards.
+        """
+        if self._turns.deletions:
+            try:
+                return await write((*self._queued_ops, *self._turns.deletions), self._conditions)
+            except InvalidRequest as error:
+                if not (isinstance(error, RequestTooLarge) or error.code == "TOO_MANY_OPS"):
+                    raise
+        return await write(self._queued_ops, self._conditions)
 
     def _check_open(self) -> None:
         if self._has_ended:

@@ -204,12 +204,13 @@ class EventLog(Named):
 
     async def _append_with(self, attempt: Attempt, body: bytes, count: int, expected_version: int | None) -> int:
         # A wait would only let the expected version pass.
-        ending = await attempt._take_turn(self._client, self._name) if expected_version is None else ()
+        if expected_version is None:
+            await attempt._take_turn(self._client, self._name)
         head = await self._read_head()
         self._check_expected(head, expected_version)
         conditions, puts = self._append_conditions_and_puts(head, count, body)
         attempt.require(*conditions)
-        attempt.write(*puts, *ending)
+        attempt.write(*puts)
         return head.version + count
 
     def _encode(self, events: Sequence[object], expected_version: int | None) -> bytes:

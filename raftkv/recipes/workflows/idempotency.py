@@ -392,17 +392,12 @@ class Request:
         self._config.client.delay_close(store_task, self._config.ttl_s)
 
     async def _store(self, record: bytes) -> None:
-        attempt = self._attempt
         retention_leases = self._config.retention_leases
+        write = functools.partial(
+            self._ownership.write, record, release=True, retention_leases=retention_leases, even_if_expired=True
+        )
         try:
-            if not await self._ownership.write(
-                record,
-                attempt._queued_ops,
-                attempt._conditions,
-                release=True,
-                retention_leases=retention_leases,
-                even_if_expired=True,
-            ):
+            if not await self._attempt._commit(write):
                 text = f"request {self._id!r} requires a condition that is not met, so nothing was written"
                 raise ConditionFailed(text, code="CONDITION_FAILED")
         finally:

@@ -24,20 +24,20 @@ TURN_MAX_S: Final = 10.0
 
 
 class Turns:
-    """The turns of one attempt."""
+    """The turns of one attempt.
+
+    Attributes:
+        deletions: the operations that end the turns as part of the attempt's commit.
+    """
 
     def __init__(self) -> None:
+        self.deletions: Final[list[Delete]] = []
         # The function that ends each turn, by the full name of its log.
         self._endings: dict[bytes, Callable[[], object]] = {}
         self._one_at_a_time = asyncio.Lock()
 
-    async def take(self, client: AsyncClient, log_name: Text) -> tuple[Delete, ...]:
-        """Wait for a log's turn, and keep it until `end`, or for `TURN_MAX_S`. Return without it if that fails.
-
-        Returns:
-            The operations for the attempt's commit. They end the turn, so that its key leaves the room under a quota to
-            the events. Only the first turn ends in that way, because a commit has a limit on its operations.
-        """
+    async def take(self, client: AsyncClient, log_name: Text) -> None:
+        """Wait for a log's turn, and keep it until `end`, or for `TURN_MAX_S`. Return without it if that fails."""
         full_name = client.namespace + to_bytes(log_name, "name")
         lock = client.lock(recipe_key_prefix(log_name, kind="log") + b"turn", TURN_MAX_S)
         async with self._one_at_a_time:
@@ -47,7 +47,7 @@ class Turns:
                 with without_quota_wait():
                     await lock.acquire(timeout=None if may_wait else 0)
             except RaftkvError:
-                return ()
+                return
             loop = asyncio.get_running_loop()
             timer = loop.call_later(TURN_MAX_S, lock.abandon)
 
@@ -56,7 +56,7 @@ class Turns:
                 lock.abandon()
 
             self._endings[full_name] = lambda: loop.call_soon_threadsafe(release)
-            return (Delete(lock.key.removeprefix(client.namespace)),) if len(self._endings) == 1 else ()
+            self.deletions.append(Delete(lock.key.removeprefix(client.namespace)))
 
     def end(self) -> None:
         """End all turns in the background."""

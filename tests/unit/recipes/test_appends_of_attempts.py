@@ -7,7 +7,7 @@ import asyncio
 
 import pytest
 
-from raftkv import ConditionFailed
+from raftkv import ConditionFailed, Put
 from raftkv.recipes import EventLog, Saga, Step, current_attempt, once
 
 
@@ -155,3 +155,44 @@ async def test_the_turn_leaves_the_last_room_under_a_quota_to_the_events(clients
     assert [await recorder(client)(id, "orders") for id in "ab"] == [1, 2]
     await asyncio.sleep(30)
     assert caplog.messages == []
+
+
+async def test_the_turns_of_several_logs_leave_the_last_room_under_a_quota_to_the_events(clients):
+    await clients[0].quotas.set("logs/", max_keys=4)
+
+    assert await recorder(clients[0])("id", "logs/a", "logs/b") == 1
+
+
+async def test_a_turn_takes_none_of_the_operations_of_a_commit(clients):
+    """The writes, the two puts of the append and the recipe's own operations make up the limit of 128."""
+    client = clients[0]
+    log = EventLog(client, "orders")
+
+    async def write(attempt, count):
+        attempt.write(*(Put(f"key/{number}") for number in range(count)))
+        await log.append_with(attempt, "event")
+
+    @once(client, key="id", name="record")
+    async def record(id):
+        await write(current_attempt(), 124)
+
+    async def step(attempt):
+        await write(attempt, 123)
+
+    began = now()
+    await record("id")
+    assert (await Saga(client, "saga", [Step(step, external=False)]).run("id")).status == "completed"
+
+    assert await log.version() == 2
+    # No turn had to run out, which takes 10 s.
+    assert now() - began < 5
+
+
+async def test_discarding_the_writes_of_an_append_counts_only_its_own(clients):
+    @once(clients[0], key="id", name="record")
+    async def record(id):
+        await EventLog(clients[0], "orders").append_with(current_attempt(), id)
+        return current_attempt().discard_writes()
+
+    assert await record("id") == 2
+    assert not await clients[0].range("orders/", prefix=True)

@@ -15,16 +15,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, TypeAlias
 
 from raftkv.client import (
     AuthError,
     Closed,
+    Comparison,
     ConfigError,
+    Guard,
     InvalidRequest,
     LeaseNotFound,
+    Op,
     OutcomeUnknown,
     RaftkvError,
     Unavailable,
@@ -270,18 +273,22 @@ class Execution:
     async def _save(self, new_state: SagaState, attempt: StepAttempt | None = None) -> bool:
         """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""
         index_ops = self._keys.index_update_ops(self.stored_state, new_state, self._retention_leases.keep_s)
-        # Start the write even if the step finished just after the caller's deadline.
-        with no_deadline():
-            was_saved = await self._ownership.write(
+
+        async def write(ops: Sequence[Op] = (), conditions: Sequence[Comparison | Guard] = ()) -> bool:
+            return await self._ownership.write(
                 saga_state.to_json(new_state),
-                (*index_ops, *(attempt._queued_ops if attempt else ())),
-                attempt._conditions if attempt else (),
+                (*index_ops, *ops),
+                conditions,
                 release=not new_state.open,
                 retention_leases=self._retention_leases if new_state.finished else None,
                 # If the step has run, store its result even after the lease has expired, unless another worker has
                 # taken over the saga.
                 even_if_expired=attempt is not None,
             )
+
+        # Start the write even if the step finished just after the caller's deadline.
+        with no_deadline():
+            was_saved = await (write() if attempt is None else attempt._commit(write))
         if was_saved:
             self.stored_state = new_state
         return was_saved
