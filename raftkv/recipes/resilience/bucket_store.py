@@ -24,7 +24,7 @@ import contextlib
 import math
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, cast
@@ -115,6 +115,8 @@ class BucketStore:
         self._view = _NO_KEYS
         self._tickets_per_write = TICKETS_PER_WRITE_MAX
         self._ticketless_until = -math.inf
+        # This is empty if a transaction may have only one operation, in which case no process can leave a ticket.
+        self._clear_tickets: tuple[Delete, ...] = (Delete(self._tickets_prefix, prefix=True),)
 
     async def load(self) -> TokenBucket:
         """Return a copy of the bucket that was last seen, with this process's limit, and refilled up to now."""
@@ -186,33 +188,37 @@ class BucketStore:
             ConfigError: the stored bucket is malformed, or has a limit that this process may not override.
             NoRoomForTickets: nothing was written or read.
         """
-        if self.is_ticketless:
-            return await self._swap_ticketless(bucket)
-        done = self._due_keys(bucket)
+        is_ticketless, done = self.is_ticketless, self._due_keys(bucket)
         try:
+            if is_ticketless:
+                return await self._swap_ticketless(bucket)
             with without_quota_wait():
-                return await self._write(bucket, (*map(Delete, done), *self._reads()), ticket)
+                return await self._write(bucket, (*map(Delete, done), self._read_all()), ticket)
         except InvalidRequest as error:
-            if error.code == "TOO_MANY_OPS" and len(done) > 1:
+            has_too_many_ops = error.code == "TOO_MANY_OPS"
+            if is_ticketless:
+                if not (has_too_many_ops and self._clear_tickets):
+                    raise
+                self._clear_tickets = ()
+            elif has_too_many_ops and len(done) > 1:
                 self._tickets_per_write = len(done) // 2
-            elif error.code == "TOO_MANY_OPS" or isinstance(error, QuotaExceeded | RequestTooLarge):
+            elif has_too_many_ops or isinstance(error, QuotaExceeded | RequestTooLarge):
                 self._ticketless_until = clock.now() + TICKETLESS_S
             else:
                 raise
             raise NoRoomForTickets from error
 
     async def _swap_ticketless(self, bucket: TokenBucket) -> bool:
-        clear = (Delete(self._tickets_prefix, prefix=True),)
         with contextlib.suppress(QuotaExceeded, RequestTooLarge), without_quota_wait():
-            return await self._write(bucket, clear, None)
+            return await self._write(bucket, self._clear_tickets, None)
         # The receipts go last, because a process that misses its receipt pays for its calls again.
-        return await self._write(bucket.without_receipts(), clear, None)
+        return await self._write(bucket.without_receipts(), self._clear_tickets, None)
 
-    def _reads(self) -> tuple[Get, Get]:
-        return Get(self._key), Get(self._tickets_prefix, prefix=True)
+    def _read_all(self) -> Get:
+        return Get(self._settings.prefix, prefix=True)
 
     async def _write(self, bucket: TokenBucket, then: tuple[Delete | Get, ...], ticket: Ticket | None) -> bool:
-        """Make the compare-and-swap. If it succeeds, `then` runs, and ends by reading or deleting all tickets."""
+        """Make the compare-and-swap. If it succeeds, `then` runs, and reads all keys or leaves no ticket."""
         return await self._leases.write(partial(self._commit, bucket, then, ticket), self._settings.timeout_s)
 
     async def _commit(
@@ -228,18 +234,18 @@ class BucketStore:
         branches = Branches(
             when=(Key(self._key).mod_revision == self._view.revision,),
             then=(Put(self._key, stored.encode(), lease.id), *then),
-            otherwise=(*leave, *self._reads()),
+            otherwise=(*leave, self._read_all()),
         )
         result = await self._client.commit(branches, guards=(), timeout=self._settings.timeout_s)
-        if result.succeeded and isinstance(then[-1], Delete):
+        if result.succeeded and not (then and isinstance(then[-1], Get)):
             self._view = _View(stored, result.revision, lease.id, {})
             return True
-        buckets, tickets = cast("tuple[RangeResult, ...]", result.results[-2:])
+        items = cast("RangeResult", result.results[-1]).items
         # If the bucket is refused, the next compare-and-swap fails, and returns the value that the key has by then.
         self._view = _NO_KEYS
-        if buckets.items:
-            item = buckets.items[0]
-            self._view = _View(self._decode(item.value), item.mod_revision, item.lease, _decode_tickets(tickets.items))
+        if (item := next((each for each in items if each.key == self._key), None)) is not None:
+            tickets = _decode_tickets(each for each in items if each.key.startswith(self._tickets_prefix))
+            self._view = _View(self._decode(item.value), item.mod_revision, item.lease, tickets)
         return result.succeeded
 
     def _decode(self, value: bytes) -> TokenBucket:
@@ -275,7 +281,7 @@ class BucketStore:
             self._clock_offset_s = max(self._clock_offset_s, expires - remaining_s - clock.now())
 
 
-def _decode_tickets(items: tuple[KeyValue, ...]) -> dict[bytes, Ticket]:
+def _decode_tickets(items: Iterable[KeyValue]) -> dict[bytes, Ticket]:
     """Return the tickets by key, oldest first. A value that is no ticket is left out, so that it stops no process."""
     tickets = {}
     for item in sorted(items, key=lambda item: item.mod_revision):

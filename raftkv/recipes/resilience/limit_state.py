@@ -64,6 +64,8 @@ TIMEOUT_SLACK_S: Final = 0.05
 # An exchange pauses only after this many attempts. It needs more if the winners do not carry out its ticket.
 PROMPT_ATTEMPTS: Final = 4
 CONFLICT_BACKOFF: Final = Backoff(0.002, 0.1, jitter=1)
+# Without a ticket, a call must win the race itself within its timeout, so its pauses are shorter.
+TICKETLESS_BACKOFF: Final = Backoff(0.002, 0.02, jitter=1)
 
 
 class _Waiter(NamedTuple):
@@ -361,11 +363,13 @@ class LimitState:
                     # The ticket only returns a batch, so nobody needs its answer.
                     return 0
                 left = offer
-            prompt_attempts = 0 if store.is_ticketless else PROMPT_ATTEMPTS
+            prompt_attempts, backoff = (
+                (0, TICKETLESS_BACKOFF) if store.is_ticketless else (PROMPT_ATTEMPTS, CONFLICT_BACKOFF)
+            )
             if attempt >= prompt_attempts and attempt % 2:
                 # Pause only after every second conflict. The attempt after a pause usually fails, because the bucket
                 # has changed meanwhile. That failure reads the bucket, so the attempt that follows it can succeed.
-                await asyncio.sleep(CONFLICT_BACKOFF.pause_s((attempt - prompt_attempts) // 2))
+                await asyncio.sleep(backoff.pause_s((attempt - prompt_attempts) // 2))
             attempt += 1
 
     def _ticket(self, bucket: TokenBucket, waiters: list[_Waiter], demand: int, elapsed_s: float) -> Ticket:

@@ -293,6 +293,18 @@ async def test_a_tight_quota_causes_no_denial(virtual):
         await asyncio.gather(*(call(RateLimit(client, "api", 1000)) for client in clients))
 
 
+@pytest.mark.full
+async def test_few_calls_run_out_of_time_if_64_processes_race_without_tickets(virtual):
+    async def denials(limit):
+        return [await limit.allow() for _ in range(5)].count(False)
+
+    async with processes(virtual, 64, max_txn_ops=1) as clients:
+        virtual.network.delay_s = 0.02
+        counts = await asyncio.gather(*(denials(RateLimit(client, "api", 320, per=86_400)) for client in clients))
+
+    assert sum(counts) <= 14
+
+
 async def test_receipts_give_way_when_they_fill_the_quota(virtual):
     """The later calls borrow a batch, for which the bucket must grow."""
     async with processes(virtual, 1) as [client]:
@@ -306,7 +318,7 @@ async def test_receipts_give_way_when_they_fill_the_quota(virtual):
         assert all(await asyncio.gather(*(limit.allow() for _ in range(500))))
 
 
-@pytest.mark.parametrize("max_txn_ops", [2, 3, 4])
+@pytest.mark.parametrize("max_txn_ops", [1, 2, 3, 4])
 async def test_a_cluster_with_tiny_transactions_gives_out_exactly_the_tokens(virtual, max_txn_ops):
     async with processes(virtual, 6, max_txn_ops=max_txn_ops) as clients:
         limits = [RateLimit(client, "api", 8, per=86_400) for client in clients]
