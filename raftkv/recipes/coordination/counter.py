@@ -85,7 +85,8 @@ class Counter(Named):
             amount: the number to add; may be negative.
             at_least, at_most: bounds for the number after this change.
             guards: as in `AsyncClient.put`. The change is made only if all those locks are still held.
-            timeout: total seconds for all attempts. None retries forever, and 0 makes one attempt.
+            timeout: total seconds for all attempts. None retries forever. 0 makes one attempt, which follows the
+                client's earlier calls.
 
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number

@@ -40,6 +40,7 @@ from typing import Any, Final, NamedTuple, Self
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
+    DeadlineExceeded,
     Guards,
     OutcomeUnknown,
     QuotaExceeded,
@@ -173,6 +174,8 @@ class _Call:
     # The pauses for a quota that the call has spent in line, and their total length.
     quota_pauses: int = 0
     quota_waited_s: float = 0.0
+    # The error with which a quota has last refused this call's write.
+    quota_refusal: QuotaExceeded | None = None
     timer: asyncio.TimerHandle | None = None
 
     def may_join(self, other: _Call) -> bool:
@@ -275,12 +278,20 @@ class _Line:
                 self._set_timer(call, left_s)
                 return
         if call not in self._sent:
-            self._fail([call], call.wait.error())
+            self._fail([call], self._timeout_error(call))
         elif _remaining_s(self._write_deadline) <= VERDICT_WAIT_S:
             self._set_timer(call, VERDICT_WAIT_S)
         else:
             text = f"{call.subject}: the write got no answer{within(call.wait.deadline.timeout_s)}"
             self._fail([call], OutcomeUnknown(f"{text}, and may have been executed", code="DEADLINE_EXCEEDED"))
+
+    def _timeout_error(self, call: _Call) -> DeadlineExceeded:
+        """Return the error for a call that has timed out in line. It names a quota that holds up the line."""
+        refusal = next(iter(self._calls), call).quota_refusal
+        if refusal is None or self.contact.is_silent:
+            return call.wait.error()
+        text = f"{call.subject}: timed out while the client waited for room under a quota: {refusal.message}"
+        return DeadlineExceeded(text, code="CONTENDED")
 
     def _end_unanswered_calls(self) -> None:
         """End the calls that have outlasted the client's timeout only because a write was in flight."""
@@ -428,6 +439,9 @@ class _Line:
                 self._end_unanswered_calls()
 
     async def _pause_for_quota_or_fail(self, refused: _Call, error: QuotaExceeded) -> None:
+        if refused.quota_refusal is not None:
+            error.attempts += refused.quota_refusal.attempts
+        refused.quota_refusal = error
         pause_s = quota_pause_s(self._retry, error.retry_after_s, refused.quota_pauses + 1, refused.quota_wait_left_s())
         if pause_s is None:
             self._fail([refused], error)

@@ -275,6 +275,20 @@ async def test_an_addition_waits_for_a_quota_although_an_earlier_one_has_no_time
     assert await calls == [QuotaExceeded, 1, 2]
 
 
+async def test_the_errors_of_a_line_that_waits_for_a_quota_name_the_quota_and_all_attempts(virtual, other):
+    await other.quotas.set("c/", max_bytes=1)
+    async with SlowClient(virtual, retry=Retry(wait_for_quota=True)) as client:
+        first = asyncio.ensure_future(COUNTER.call(client, timeout=5))
+        await asyncio.sleep(0.1)
+
+        with pytest.raises(DeadlineExceeded, match=r"waited for room under a quota: .*max_bytes"):
+            await COUNTER.call(client, timeout=0.2)
+        with pytest.raises(QuotaExceeded) as caught:
+            await first
+
+    assert caught.value.attempts == len(client.writes) > 3
+
+
 async def test_each_append_waits_for_a_quota_for_the_clients_timeout(other):
     """The waits of the early appends run together and end after 4 s. The late append has time left then."""
     await other.quotas.set("c/", max_bytes=1)
