@@ -19,7 +19,8 @@ These rules keep the calls independent:
 - A shared write always follows closely on a response. So calls wait out an outage in the line, which they can leave
   without any effect.
 - A request has the longest timeout of its calls, and is cancelled when all of them have left. A call that times out
-  earlier raises OutcomeUnknown if it is part of the write in flight, and DeadlineExceeded otherwise.
+  earlier raises OutcomeUnknown if it is part of the write in flight, QuotaExceeded if the line waits for a quota,
+  and DeadlineExceeded otherwise.
 - A call is refused only because of a state that was stored after the call began, and never because of the unwritten
   change of another call.
 """
@@ -40,7 +41,6 @@ from typing import Any, Final, NamedTuple, Self
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
-    DeadlineExceeded,
     Guards,
     OutcomeUnknown,
     QuotaExceeded,
@@ -285,13 +285,10 @@ class _Line:
             text = f"{call.subject}: the write got no answer{within(call.wait.deadline.timeout_s)}"
             self._fail([call], OutcomeUnknown(f"{text}, and may have been executed", code="DEADLINE_EXCEEDED"))
 
-    def _timeout_error(self, call: _Call) -> DeadlineExceeded:
-        """Return the error for a call that has timed out in line. It names a quota that holds up the line."""
+    def _timeout_error(self, call: _Call) -> Exception:
+        """Return the error for a call that has timed out in line. If a quota holds up the line, that is its error."""
         refusal = next(iter(self._calls), call).quota_refusal
-        if refusal is None or self.contact.is_silent:
-            return call.wait.error()
-        text = f"{call.subject}: timed out while the client waited for room under a quota: {refusal.message}"
-        return DeadlineExceeded(text, code="CONTENDED")
+        return call.wait.error() if refusal is None or self.contact.is_silent else _own_copy(refusal)
 
     def _end_unanswered_calls(self) -> None:
         """End the calls that have outlasted the client's timeout only because a write was in flight."""
@@ -439,8 +436,8 @@ class _Line:
                 self._end_unanswered_calls()
 
     async def _pause_for_quota_or_fail(self, refused: _Call, error: QuotaExceeded) -> None:
-        if refused.quota_refusal is not None:
-            error.attempts += refused.quota_refusal.attempts
+        # Each pause that the call has sat through has followed an attempt of its line.
+        error.attempts += refused.quota_pauses
         refused.quota_refusal = error
         pause_s = quota_pause_s(self._retry, error.retry_after_s, refused.quota_pauses + 1, refused.quota_wait_left_s())
         if pause_s is None:

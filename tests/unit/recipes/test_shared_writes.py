@@ -275,18 +275,26 @@ async def test_an_addition_waits_for_a_quota_although_an_earlier_one_has_no_time
     assert await calls == [QuotaExceeded, 1, 2]
 
 
-async def test_the_errors_of_a_line_that_waits_for_a_quota_name_the_quota_and_all_attempts(virtual, other):
+async def test_a_call_that_times_out_behind_a_wait_for_a_quota_gets_the_error_of_the_quota(other):
     await other.quotas.set("c/", max_bytes=1)
-    async with SlowClient(virtual, retry=Retry(wait_for_quota=True)) as client:
-        first = asyncio.ensure_future(COUNTER.call(client, timeout=5))
-        await asyncio.sleep(0.1)
+    patient = other.with_options(retry=Retry(wait_for_quota=True))
+    first = asyncio.ensure_future(COUNTER.call(patient, timeout=5))
+    await asyncio.sleep(0.1)
 
-        with pytest.raises(DeadlineExceeded, match=r"waited for room under a quota: .*max_bytes"):
-            await COUNTER.call(client, timeout=0.2)
-        with pytest.raises(QuotaExceeded) as caught:
-            await first
+    assert await outcomes(COUNTER.call(patient, timeout=0.2)) == [QuotaExceeded]
 
-    assert caught.value.attempts == len(client.writes) > 3
+    await other.quotas.delete("c/")
+    assert await first == 1
+    assert await COUNTER.count(other) == 1
+
+
+async def test_the_error_of_each_call_counts_the_attempts_that_it_has_waited_for(other):
+    await other.quotas.set("c/", max_bytes=1)
+    patient = other.with_options(retry=Retry(wait_for_quota=True))
+
+    errors = await asyncio.gather(*(COUNTER.call(patient, timeout=3) for _ in range(4)), return_exceptions=True)
+
+    assert [(type(error), error.attempts) for error in errors] == [(QuotaExceeded, 3)] * 4
 
 
 async def test_each_append_waits_for_a_quota_for_the_clients_timeout(other):
