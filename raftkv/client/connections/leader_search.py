@@ -115,7 +115,9 @@ class LeaderSearch:
             self._on_status_failed(endpoint, error, metadata, was_logged_in=was_logged_in)
             return False
         endpoint.round_trip_s = min(endpoint.round_trip_s, endpoint.clock() - started_at)
-        if listed is not None and status.header.leader and not listed.header.leader and view.agreement.needs_reports:
+        # etcd's gRPC proxy may answer with a list of its own, whose header is empty and so never names a leader.
+        was_leaderless = listed is not None and listed.header.member_id and not listed.header.leader
+        if was_leaderless and status.header.leader and view.agreement.needs_reports:
             # The election has ended between the two requests, so the member list may lack the lineage.
             return False
         report = replace(view.agreement.reports.get(endpoint, Report(status)), status=status)
