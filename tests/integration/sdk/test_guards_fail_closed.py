@@ -164,7 +164,7 @@ def test_behind_the_proxy_recipes_work_as_on_etcd(proxy: str) -> None:
         queue.put(b"item")
         assert queue.get(timeout=30).value == b"item"
 
-        @once(client, key="request", name="once")
+        @once(client, key="request", name="once", fingerprint=False)
         def answer(request: str, text: str) -> str:
             return text
 
