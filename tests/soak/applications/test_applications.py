@@ -111,7 +111,7 @@ MUTANTS = (
     (mutants.a_full_cluster_is_called_an_outage, caches.BufferedWrites, 23, "is reported as an outage"),
     (mutants.lasting_trouble_is_logged_only_once, caches.BufferedWrites, 264, "has not named"),
     (mutants.an_orderly_exit_is_logged_as_a_loss, tasks.Leader, 851, "logged the error"),
-    (mutants.the_release_of_a_saga_outlives_its_client, sagas.Orders, 161, "still has the tasks"),
+    (mutants.the_release_of_a_saga_outlives_its_client, sagas.Orders, 274, "still has the tasks"),
     (mutants.close_revokes_no_lease, None, 0, "no leftovers"),
     (mutants.nobody_retrieves_the_error_of_a_release, queues.Consumers, 14, "never retrieved"),
 )

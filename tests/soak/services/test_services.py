@@ -270,27 +270,27 @@ def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
 # Each row has a mutant and a seed that finds it.
 MUTANTS = (
-    (a_session_forgets_its_answers, 5),
+    (a_session_forgets_its_answers, 23),
     (the_sdk_calls_an_unknown_outcome_a_failure, 10),
     (the_sdk_trusts_its_lease_too_long, 0),
     (a_lock_with_a_holder_seems_free, 6),
     (a_new_member_is_never_promoted, 4),
     (a_clean_stop_leaves_half_a_batch, 32),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 76),
-    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 16),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 40),
+    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 28),
     (reads_skip_the_quorum, 0),
     (watches_skip_what_a_snapshot_brings, 24),
     (waiters_overtake_their_predecessors, 2),
-    (waiters_sleep_through_a_release, 42),
+    (waiters_sleep_through_a_release, 40),
     (watches_outlive_their_permission, 1),
     (reads_need_no_permission, 1),
     (quotas_refuse_nothing, 4),
     (the_sweep_frees_no_space, 2),
     (the_sweep_goes_too_far, 15),
-    (a_refresh_counts_before_it_is_confirmed, 49),
+    (a_refresh_counts_before_it_is_confirmed, 2),
     (readers_see_half_a_batch, 2),
     (a_heartbeat_sent_asleep_reaches_nobody, 1),
-    (a_prolonged_sleep_ends_late, 21),
+    (a_prolonged_sleep_ends_late, 1),
 )
 
 
