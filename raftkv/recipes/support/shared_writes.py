@@ -19,8 +19,8 @@ These rules keep the calls independent:
 - A shared write always follows closely on a response. So calls wait out an outage in the line, which they can leave
   without any effect.
 - A request has the longest timeout of its calls, and is cancelled when all of them have left. A call that times out
-  earlier raises OutcomeUnknown if it is part of the write in flight, QuotaExceeded if the line waits for a quota,
-  and DeadlineExceeded otherwise.
+  earlier raises OutcomeUnknown if it is part of the write in flight, QuotaExceeded if a quota has refused the line's
+  write during the call, and DeadlineExceeded otherwise.
 - A call is refused only because of a state that was stored after the call began, and never because of the unwritten
   change of another call.
 """
@@ -41,6 +41,7 @@ from typing import Any, Final, NamedTuple, Self
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
+    DeadlineExceeded,
     Guards,
     OutcomeUnknown,
     QuotaExceeded,
@@ -286,9 +287,15 @@ class _Line:
             self._fail([call], OutcomeUnknown(f"{text}, and may have been executed", code="DEADLINE_EXCEEDED"))
 
     def _timeout_error(self, call: _Call) -> Exception:
-        """Return the error for a call that has timed out in line. If a quota holds up the line, that is its error."""
+        """Return the error for a call that has timed out in line. It names a quota that holds up the line."""
         refusal = next(iter(self._calls), call).quota_refusal
-        return call.wait.error() if refusal is None or self.contact.is_silent else _own_copy(refusal)
+        if refusal is None or self.contact.is_silent:
+            return call.wait.error()
+        if call.quota_pauses:
+            return _own_copy(refusal)
+        # The refusal is older than this call, so the quota may have had room all along.
+        text = f"{call.subject}: timed out behind a call that has waited for room under a quota"
+        return DeadlineExceeded(text, code="CONTENDED")
 
     def _end_unanswered_calls(self) -> None:
         """End the calls that have outlasted the client's timeout only because a write was in flight."""

@@ -276,16 +276,29 @@ async def test_an_addition_waits_for_a_quota_although_an_earlier_one_has_no_time
 
 
 async def test_a_call_that_times_out_behind_a_wait_for_a_quota_gets_the_error_of_the_quota(other):
+    """The first call is refused once a second."""
     await other.quotas.set("c/", max_bytes=1)
     patient = other.with_options(retry=Retry(wait_for_quota=True))
     first = asyncio.ensure_future(COUNTER.call(patient, timeout=5))
     await asyncio.sleep(0.1)
 
-    assert await outcomes(COUNTER.call(patient, timeout=0.2)) == [QuotaExceeded]
+    assert await outcomes(COUNTER.call(patient, timeout=1.5)) == [QuotaExceeded]
 
     await other.quotas.delete("c/")
     assert await first == 1
     assert await COUNTER.count(other) == 1
+
+
+async def test_a_call_does_not_get_the_error_of_a_quota_that_was_deleted_before_it_began(other):
+    await other.quotas.set("c/", max_bytes=1)
+    first = asyncio.ensure_future(COUNTER.call(other))
+    await asyncio.sleep(0.1)
+    await other.quotas.delete("c/")
+
+    with pytest.raises(DeadlineExceeded, match="behind a call that has waited for room under a quota"):
+        await COUNTER.call(other, timeout=0.2)
+
+    assert await first == 1
 
 
 async def test_the_error_of_each_call_counts_the_attempts_that_it_has_waited_for(other):
